@@ -95,6 +95,8 @@ class Rehearsal(_Record, frozen=True, kw_only=True):
     jobs: tuple[RehearsedJob, ...] = ()
     #: The services that have passed their ``verify-command``, by their names in production.
     verified: tuple[str, ...] = ()
+    #: What those commands may have overlooked, in words.
+    warnings: tuple[str, ...] = ()
     #: Its ``service`` is one of the copy.
     failure: PlanFailure | None = None
     failed_task: str = ""

@@ -99,6 +99,8 @@ class _Rehearsing:
                 app.warn("the rehearsal is ended, and the cluster removes its copy")
             raise
         took = app.monotonic() - began
+        for warning in report.warnings:
+            app.warn(warning)
         if report.failure:
             self._print_log(report)
         self._leave(report)

@@ -40,6 +40,8 @@ class RehearsalReport(ApiBody, frozen=True, kw_only=True):
     waits_for: str = ""
     #: The services that have passed their ``verify-command``.
     verified: tuple[str, ...] = ()
+    #: What those commands may have overlooked.
+    warnings: tuple[str, ...] = ()
     #: Its ``Service`` is one of the copy.
     failure: FailureReport | None = None
     failed_task: str = ""

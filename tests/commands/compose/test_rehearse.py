@@ -10,7 +10,8 @@ from msgspec.structs import replace
 from swarmlet.api.routes import one_offs
 from swarmlet.control.forwarding import find_record
 from swarmlet.errors import NotAllowed
-from swarmlet.features.volumes.node.verification import VerificationRunner
+from swarmlet.features.volumes.node import verification
+from swarmlet.features.volumes.node.shells import Shell
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.capabilities import STACK_REHEARSALS
 from swarmlet.model.objects import Node
@@ -137,6 +138,40 @@ def test_a_failed_verify_command_fails_it(site):
     assert "shop_db: its verification has failed" in error_of(site.rehearse(status=9))
 
 
+def test_a_verify_commands_earlier_part_that_fails_is_mentioned(site, monkeypatch):
+    async def choose_shell(*_):
+        return Shell(is_watching=True)
+
+    monkeypatch.setattr(verification, "choose_shell", choose_shell)
+    site.write(FILE.replace("#VERIFY", "deploy: {x-swarmlet: {backup: {verify-command: a;b}}}"))
+    site.engine.exit_code = 113
+    assert "warning: the verify-command of shop_db: a part before its last" in site.rehearse().err
+
+
+def test_a_sleeping_services_verify_command_runs(site):
+    own = "scale: {min: 0, idle: 1m}, backup: {verify-command: x}"
+    more = f"volumes: [up:/up]\n    deploy: {{x-swarmlet: {{{own}}}}}"
+    site.write(FILE.replace("configs: [site]", more).replace("data: {}", "data: {}, up: {}"))
+    site.run("compose up --wait")
+    site.run("service scale shop_web=0")
+    site.cluster.until(lambda: not site.containers("web"))
+    assert "shop_web  passed its verify-command" in site.rehearse().err
+
+
+def test_a_verify_command_that_no_task_can_run_is_named(site):
+    deploy = "deploy: {replicas: 0, x-swarmlet: {backup: {verify-command: x}}}"
+    site.write(FILE.replace("#VERIFY", deploy))
+    assert "left out: shop_db: its verify-command" in site.rehearse().err
+
+
+def test_a_jobs_anonymous_volume_is_copied(site):
+    site.write(FILE.replace("depends_on: [db]", "depends_on: [db]\n    volumes: [/state]"))
+    site.run("compose up --wait")
+    [name] = (name for name in site.engine.volumes if "migrate" in name)
+    (site.engine.folder(name) / "applied").write_text("1")
+    assert f"copying shop_data, {name}" in site.rehearse().err
+
+
 class TestAfterThePlan:
     #: Nothing waits for the migration, so it is no job.
     UNAWAITED = FILE.replace("{migrate: {condition: service_completed_successfully}}", "[db]")
@@ -183,7 +218,7 @@ class TestAfterThePlan:
         async def take_long(*_):
             await trio.sleep(3000)
 
-        monkeypatch.setattr(VerificationRunner, "check", take_long)
+        monkeypatch.setattr(verification.VerificationRunner, "check", take_long)
         site.write(FILE.replace("#VERIFY", "deploy: {x-swarmlet: {backup: {verify-command: x}}}"))
         result = site.rehearse("--wait-timeout=30", status=9)
         assert "shop_db: its verify-command has not ended, after 30s" in error_of(result)

@@ -13,7 +13,7 @@ from swarmlet.control.stacks.rehearsals.members import Original
 from swarmlet.control.volumes.whereabouts import nodes_of_users
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.dependencies import reachable
-from swarmlet.model.objects import Node
+from swarmlet.model.objects import Node, slot_number
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.stack_rehearsals import CopySource
 from swarmlet.model.volumes.anchors import is_anchor
@@ -64,10 +64,13 @@ def volumes_of(original: Original) -> list[str]:
     """The names of the plain local volumes that the tasks of a service mount in production."""
     spec = original.spec
     service_id = original.present.id if original.present else ""
+    job = spec.mode.replicated_job
+    count = max((job.total_completions or 0) if job else spec.replicas, 1)
+    numbers = (slot_number(slot, job=spec.is_job) for slot in range(1, count + 1))
     names = {
         name
-        for slot in range(1, max(spec.replicas, 1) + 1)
-        for name, mount in slot_volumes(spec.task_template, service_id, spec.name, slot).items()
+        for number in numbers
+        for name, mount in slot_volumes(spec.task_template, service_id, spec.name, number).items()
         if is_local_volume(mount) and is_stable(mount.source)
     }
     return sorted(names)

@@ -46,9 +46,14 @@ def with_copy(
     whole = specs.WholeCopy(rehearsal, originals, {t: n.id for t, n in networks.items()})
     steps = []
     first_steps = []
+    ending = [name for name, each in originals.items() if unfinished.runs_to_end(view, each)]
+    lasting = set()
     for name, original in originals.items():
         place = (whole, copied.nodes.get(name, ""), _hostname(view, original))
-        steps.append(_step(rehearsal, original, specs.copy_of(original, *place)))
+        copy = specs.copy_of(original, *place)
+        steps.append(_step(rehearsal, original, copy))
+        if (copy.is_global or copy.replicas) and not (copy.is_job or name in ending):
+            lasting.add(name)
         if earlier := _to_run_first(view, original, copied):
             copy = specs.stopping_as(earlier.spec, specs.copy_of(earlier, *place))
             first_steps.append(_step(rehearsal, earlier, copy))
@@ -63,11 +68,16 @@ def with_copy(
     )
     # It may fail: the deployment may be the fix for a version that does not start.
     first = (replace(plan, id=f"{plan.id}0", steps=tuple(first_steps)),) if first_steps else ()
+    commands = _verify_commands(originals)
     left_out = (
         *members.left_out(view, rehearsal.stack, real, originals),
         *(f"{n}: {loss}" for n, each in originals.items() for loss in specs.losses(each.spec)),
         *_foreign_networks(view, rehearsal.stack, networks),
         *(f"volume {name}: it starts empty, since no node has it" for name in copied.missing),
+        *(
+            f"{name}: its verify-command, since no task of it keeps running"
+            for name in sorted(commands.keys() - lasting)
+        ),
     )
     return replace(
         rehearsal,
@@ -77,12 +87,8 @@ def with_copy(
         plans=(*first, plan),
         run_first=tuple(rehearsal.in_production(step.service) for step in first_steps),
         serving={rehearsal.in_copy(n): _serving_rule(view, each) for n, each in originals.items()},
-        ending=tuple(
-            rehearsal.in_copy(name)
-            for name, each in originals.items()
-            if unfinished.runs_to_end(view, each)
-        ),
-        commands=_verify_commands(rehearsal, originals),
+        ending=tuple(map(rehearsal.in_copy, ending)),
+        commands={rehearsal.in_copy(n): text for n, text in commands.items() if n in lasting},
         admins_only=tuple(
             rehearsal.in_copy(name)
             for name, each in originals.items()
@@ -178,12 +184,9 @@ def _serving_rule(view: StoreView, original: Original) -> ServingRule:
     return replace(rule, inherited=tuple(sorted(inherited)))
 
 
-def _verify_commands(rehearsal: Rehearsal, originals: Mapping[str, Original]) -> dict[str, str]:
-    return {
-        rehearsal.in_copy(name): command
-        for name, each in originals.items()
-        if each.spec.replicas and (command := VERIFY_COMMAND.read(each.spec.labels))
-    }
+def _verify_commands(originals: Mapping[str, Original]) -> dict[str, str]:
+    commands = {name: VERIFY_COMMAND.read(each.spec.labels) for name, each in originals.items()}
+    return {name: command for name, command in commands.items() if command}
 
 
 def _exceeds_grants(view: StoreView, original: Original) -> bool:

@@ -204,10 +204,13 @@ class RehearsalLeader(LeaderTask):
         if reply.error:
             failure = failure_of(f"its verification has failed: {reply.error}")
             return replace(self._failed(rehearsal, failure), output=reply.output)
+        original = rehearsal.in_production(service)
+        warnings = (f"the verify-command of {original}: {text}" for text in reply.warnings)
         return replace(
             rehearsal,
             commands={name: text for name, text in rehearsal.commands.items() if name != service},
-            verified=(*rehearsal.verified, rehearsal.in_production(service)),
+            verified=(*rehearsal.verified, original),
+            warnings=(*rehearsal.warnings, *warnings),
         )
 
     # --- the removal ------------------------------------------------------------------------------

@@ -187,6 +187,7 @@ def _report(call: ApiCall, rehearsal: Rehearsal) -> RehearsalReport:
         jobs=tuple(jobs),
         waits_for=f"{rehearsal.in_production(wait.service)}: {wait.reason}" if wait else "",
         verified=rehearsal.verified,
+        warnings=rehearsal.warnings,
         failure=failure,
         failed_task=rehearsal.failed_task,
         output=rehearsal.output if call.caller.has(Permission.OPERATE) else "",

@@ -101,11 +101,10 @@ class RehearsalCopies:
 
     async def _verify(self, request: VerifyCopy, _caller: str) -> VolumeReply:
         try:
-            return VolumeReply(
-                message=await self._verifier.check(request.container, request.command)
-            )
+            passed = await self._verifier.check(request.container, request.command)
         except FailedPrecondition as exc:
             return error_reply(exc)
+        return VolumeReply(warnings=passed.warnings)
 
     async def _remove(self, request: RemoveCopies, _caller: str) -> None:
         """Remove a rehearsal's volumes. Raises SwarmletError while one of its containers runs."""

@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import trio
 
@@ -26,6 +26,12 @@ _RETRY: Final = 1.0
 _LAST_BYTES: Final = slice(-500, None)
 
 
+class Passed(NamedTuple):
+    message: str
+    #: The failures of the command that do not count, or cannot be seen. The message has them too.
+    warnings: tuple[str, ...]
+
+
 class VerificationRunner:
     """Verifies a restored backup by running the service on it, in an isolated container."""
 
@@ -42,9 +48,9 @@ class VerificationRunner:
         task = await self._containers.prepare(name, request.task)
         async with self._containers.created(task, request.payloads, volumes) as container_id:
             await self._engine.start(container_id)
-        return await self.check(container_id, request.trial.command)
+        return (await self.check(container_id, request.trial.command)).message
 
-    async def check(self, container_id: str, command: str) -> str:
+    async def check(self, container_id: str, command: str) -> Passed:
         """Run a container's health check, then the command. Raises FailedPrecondition."""
         check = convert.parse_container(await self._engine.inspect(container_id)).check
         if check is None and not command:
@@ -52,6 +58,7 @@ class VerificationRunner:
                 f"the service has no health check; give it one, or set {VERIFY_COMMAND.name}"
             )
         passed: list[str] = []
+        warnings: tuple[str, ...] = ()
         if check is not None:
             timeout = check.timeout / SECOND
             await self._require(
@@ -67,7 +74,7 @@ class VerificationRunner:
             )
             warnings = ("a part before its last one has failed",) if status else shell.warnings
             passed.append("; ".join(("the command", *warnings)))
-        return f"the service passed {' and '.join(passed)}"
+        return Passed(f"the service passed {' and '.join(passed)}", warnings)
 
     async def _status_of(self, container_id: str, argv: Sequence[str]) -> int | None:
         with suppress(EngineError, NotFound):  # the command fails too, and says why

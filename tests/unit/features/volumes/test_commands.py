@@ -94,7 +94,7 @@ class Node:
         runner = verification.VerificationRunner(self.engine, None)
         with mock.patch.object(verification.convert, "parse_container") as parse:
             parse.return_value.check = None
-            return await runner.check("c", command)
+            return (await runner.check("c", command)).message
 
     async def until_waits(self, number):
         while self.engine.waits < number:  # noqa: ASYNC110
