@@ -163,8 +163,7 @@ def _cause_of_failure(
         policy = restart_policy(service.spec.task_template)
         if policy.attempts and not policy.window:
             return None  # its author has said how many attempts it gets
-        patience = serving.TIMEOUT.get(service.spec.labels, siblings.PATIENCE)
-        if crash.started_at < asked_at + patience:
+        if crash.started_at < _end_of_patience(view, service, incident, asked_at):
             return None
         if siblings.may_have_lacked_one(view, service, crash.started_at):
             return None
@@ -173,6 +172,18 @@ def _cause_of_failure(
     if crash.kind is CrashKind.COMPLETED and has_no_policy and stack_of(service.spec):
         return OutcomeCause.ENDLESS
     return OutcomeCause.CRASH_LOOP
+
+
+def _end_of_patience(
+    view: StoreView, service: Service, incident: Incident, asked_at: Instant
+) -> int:
+    """The time from which an attempt that crashes again fails a version."""
+    if declared := serving.TIMEOUT.get(service.spec.labels, 0):
+        return asked_at + declared
+    # A version gets its time once. Otherwise each repeated command would wait for what is known.
+    changed_at = [revision.at for revision in view.history(service.id)[-1:]]
+    began_at = min(asked_at, max([incident.began_at, *changed_at]))
+    return max(asked_at, began_at + siblings.PATIENCE)
 
 
 def _asked_at(view: StoreView, service: Service) -> Instant:

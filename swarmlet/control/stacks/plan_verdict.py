@@ -187,7 +187,9 @@ class PlanJudge:
         if self._plan.kind is not PlanKind.DEPLOYMENT:
             return None
         services = self.services()
-        return repetition.unproven_recovery(self._view, self._stack, services, self._now)
+        return repetition.unproven_recovery(
+            self._view, self._stack, self.version, services, self._now
+        )
 
 
 def _unforced(spec: ServiceSpec) -> ServiceSpec:

@@ -1,4 +1,4 @@
-"""Keeps the repetition of a failed deployment from succeeding between two crashes of a service.
+"""Keeps a repeated deployment from succeeding between two crashes of a service.
 
 A repetition starts no new version, so a crash after its end would not fail it. The pipeline would
 pass, and a rollback would take the crashing version for one that has worked.
@@ -11,23 +11,43 @@ from swarmlet.control.stacks.verdict import Readiness, Verdict, is_new_version
 from swarmlet.model.defaults import MONITOR
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
+from swarmlet.model.outcomes import Incident
+from swarmlet.model.service_health import CRASH_LOOP
+from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 
 
 def unproven_recovery(
-    view: StoreView, stack: str, services: Iterable[Service], now: Instant
+    view: StoreView,
+    stack: str,
+    version: Deployment | None,
+    services: Iterable[Service],
+    now: Instant,
 ) -> Verdict | None:
-    """Find a service that has crashed, and has not run long enough since to count as stable."""
+    """Find a service that has crashed, and has not run long enough since to count as stable.
+
+    ``version`` is the deployment's entry in the history, if it has one.
+    """
     failing_since = _failing_since(view, stack)
-    if failing_since is None:
-        return None
+    # A crashing service must not block the releases of all others.
+    is_release = version is not None and any(map(is_new_version, version.changes.values()))
+
+    def is_known_to_fail(service: Service, incident: Incident) -> bool:
+        if incident.streak >= CRASH_LOOP and not is_release:
+            return True  # whether or not a deployment is blamed for it
+        has_failed = failing_since is not None and incident.last.ended_at >= failing_since
+        return has_failed and trial.applies_to(service.spec)
+
     for service in services:
-        if not trial.applies_to(service.spec):
+        # Spares a look at each task of a stack that is well.
+        outcome = view.outcomes.get(service.id)
+        is_well = outcome is not None and not outcome.incidents and failing_since is None
+        if is_well or service.spec.is_job:
             continue
         for task in (task for task in view.active_tasks(service.id) if task.serves):
             incident = incidents.before(view, service, task)
-            if incident is None or incident.last.ended_at < failing_since:
+            if incident is None or not is_known_to_fail(service, incident):
                 continue
             if incident.longest_run < MONITOR:
                 continue  # every deployment watches its tasks for longer

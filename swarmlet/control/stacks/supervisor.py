@@ -286,7 +286,7 @@ class _OpenDeployment:
     def _unproven_recovery(self) -> Verdict | None:
         deployment = self._deployment
         services = filter(None, map(self._view.service_by_name, deployment.services))
-        return unproven_recovery(self._view, self._stack, services, self._now)
+        return unproven_recovery(self._view, self._stack, deployment, services, self._now)
 
     def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
         """End a running deployment. Services are removed last, since newer tasks may need them."""

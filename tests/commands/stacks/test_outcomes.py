@@ -216,6 +216,24 @@ def test_a_command_that_is_repeated_after_the_cause_was_mended_succeeds(shop, li
     shop.run(line)
 
 
+@pytest.mark.parametrize("line", [STACK_DEPLOY, f"{UP} --wait"])
+@pytest.mark.parametrize("is_update", [False, True])
+def test_a_repeated_command_ends_with_the_first_new_attempt_that_crashes(shop, line, is_update):
+    def crashes():
+        [outcome] = shop.cluster.world.view.outcomes.values()
+        return outcome.incidents[0].count
+
+    if is_update:
+        shop.write({"services": {"web": CRASHES | {"image": "app:1"}}})
+        shop.run(line)
+    shop.write({"services": {"web": CRASHES}})
+    shop.run(line, 9)
+    shop.cluster.sleep(45)
+    before = crashes()
+    shop.run(line, 9)
+    assert crashes() - before <= 2
+
+
 def test_an_outage_keeps_its_beginning_and_its_count_also_if_a_correction_does_not_help(shop):
     def outage():
         shop.cluster.until(

@@ -23,7 +23,7 @@ def crashes(shop, request):
 
 
 @contextmanager
-def crashing(shop):
+def crashing(shop, until=None):
     """Let each container of ``web`` crash after 15 seconds, and wait for the failed deployment."""
     scope = trio.CancelScope()
 
@@ -38,7 +38,7 @@ def crashing(shop):
                             machine.engine.end(container["Id"], 3)
 
     shop.cluster.world.nursery.start_soon(keep_crashing)
-    shop.cluster.until(lambda: last_state(shop) == "failed", within=200)
+    shop.cluster.until(until or (lambda: last_state(shop) == "failed"), within=200)
     yield scope
     scope.cancel()
 
@@ -95,6 +95,22 @@ def test_a_repeated_up_fails_although_it_records_no_version(shop, crashes):
     versions = len(shop.history())
     assert "shop_web" in error_of(shop.run(UP, 9))
     assert len(shop.history()) == versions
+
+
+@pytest.mark.parametrize("line", [UP, " ".join((*DEPLOY, "shop"))])
+def test_an_unchanged_deployment_fails_by_a_crash_loop_for_which_no_version_is_blamed(shop, line):
+    shop.write(FILE)
+    shop.run(line)
+    shop.cluster.sleep(70)
+
+    def has_failed():
+        return any(each.cause == "crash-loop" for each in shop.cluster.world.view.outcomes.values())
+
+    with crashing(shop, until=has_failed):
+        shop.cluster.until(lambda: shop.containers("web"))
+        assert "keep ending" in error_of(shop.run(line, 9))
+    shop.run(line)
+    assert shop.history()[-1]["State"] == "succeeded"
 
 
 def test_a_rollback_skips_a_crashing_version_that_was_redeployed_with_atomic(shop, crashes):
