@@ -562,6 +562,11 @@ def decode_spec(encoded: bytes) -> ServiceSpec | None:
     return _decoder.decode(encoded) if encoded else None
 
 
+def is_same_program(old: TaskSpec, new: TaskSpec) -> bool:
+    """Whether the specs of two tasks differ by nothing but forced restarts."""
+    return replace(old, force_update=new.force_update) == new
+
+
 def stack_of(spec: ServiceSpec | None) -> str:
     """The name of a service's stack; "" if it belongs to none."""
     return spec.labels.get(STACK_LABEL, "") if spec else ""

@@ -35,10 +35,9 @@ from swarmlet.model.service_health import (
     ServiceState,
     SlotProblemCause,
 )
-from swarmlet.model.specs import decode_spec, stack_of
+from swarmlet.model.specs import decode_spec, is_same_program, stack_of
 from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import Instant
-from swarmlet.state.stacks.deployments import is_same_version
 from swarmlet.state.store import StoreView
 
 #: How often in a row a task's start must be refused. One attempt may fail for a port that is about
@@ -110,8 +109,8 @@ def _known_outcome(view: StoreView, service: Service) -> VersionOutcome:
 def _was_only_adjusted(view: StoreView, service: Service, since: int) -> bool:
     """Whether a service is as in this earlier spec version, but for scaling, restarts and such."""
     first_change = next((each for each in view.history(service.id) if each.version > since), None)
-    earlier = first_change.before if first_change else None
-    return earlier is not None and is_same_version(decode_spec(earlier), service.spec)
+    earlier = decode_spec(first_change.before or b"") if first_change else None
+    return earlier is not None and is_same_program(earlier.template, service.spec.template)
 
 
 # --- failures -------------------------------------------------------------------------------------

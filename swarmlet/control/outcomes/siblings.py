@@ -5,14 +5,17 @@ known to be on its way up.
 """
 
 from collections.abc import Iterator
+from math import inf
 from typing import Final, NamedTuple
 
 from swarmlet.control import restart
 from swarmlet.control.outcomes import trial
 from swarmlet.model.defaults import restart_policy
+from swarmlet.model.dependencies import dependencies_in
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import NodeState, Service, Task, TaskCause, TaskState
 from swarmlet.model.serving import readiness_check
-from swarmlet.model.specs import stack_of
+from swarmlet.model.specs import decode_spec, is_same_program, stack_of
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.sidecars import main_of
 from swarmlet.state.stopping import is_stopped
@@ -122,10 +125,11 @@ def absences(view: StoreView, service: Service) -> list[Absence]:
 def starts_beside(view: StoreView, service: Service) -> Iterator[Absence]:
     """The times in which a new version has left another service without a task that serves.
 
-    Only its check shows that. Without one, each bad update would have to outwait its neighbours.
+    Its check shows that. One without a check counts only if it is known to be needed, or each bad
+    update would have to outwait its neighbours.
     """
     for other in _siblings(view, service):
-        if other.spec.is_job or not _has_check(other):
+        if other.spec.is_job or not (_has_check(other) or _replaces_need(view, service, other)):
             continue
         tasks = view.tasks_of_service(other.id)
         new = [task for task in tasks if task.spec_version == other.spec_version]
@@ -138,7 +142,15 @@ def starts_beside(view: StoreView, service: Service) -> Iterator[Absence]:
         if not serves_since and not any(task.serves for task in old):
             yield Absence(began_at)
         elif serves_since and all(0 < task.ended_at <= serves_since for task in old):
-            yield Absence(began_at, Instant(serves_since + PATIENCE))
+            yield Absence(began_at, Instant(serves_since + _time_to_settle(other)))
+
+
+def _replaces_need(view: StoreView, service: Service, other: Service) -> bool:
+    """Whether a service depends on another, which the same deployment has updated."""
+    is_needed = any(n.service == other.spec.name for n in dependencies_in(service.spec.labels))
+    if not is_needed or other.update_status is None:
+        return False
+    return 0 < _deployed_at(view, service) == _deployed_at(view, other)
 
 
 def may_have_caused(view: StoreView, service: Service, crashed: Task) -> bool:
@@ -151,11 +163,27 @@ def may_have_caused(view: StoreView, service: Service, crashed: Task) -> bool:
 def may_be_broken_by(view: StoreView, service: Service) -> set[int]:
     """The numbers of the later versions of a service's stack that have changed other services.
 
-    Each may have broken it for good, as by a new password of its database.
+    Each may have broken it for good, as by a new password of its database. Not so if its change is
+    undone: a version that crashes on after a rollback would stay the one to return to.
     """
     deployed_at = _deployed_at(view, service)
-    changes = _later_changes(view, service, deployed_at) if deployed_at else ()
-    return {change.number for change in changes}
+    changes = list(_later_changes(view, service, deployed_at)) if deployed_at else []
+    first_found = {change.service: change.before for change in reversed(changes)}
+    undone = {name for name, before in first_found.items() if _runs_as(view, name, before)}
+    # Nor if the version has begun to crash before that change, and after its own start was over.
+    outcome = view.outcomes.get(service.id)
+    success = succeeded_at(view, service)
+    beginnings = (each.began_at for each in (outcome.incidents if outcome else ()))
+    crashes_since = min((at for at in beginnings if 0 < success < at), default=inf)
+    return {c.number for c in changes if c.service not in undone and c.at <= crashes_since}
+
+
+def _runs_as(view: StoreView, name: str, encoded: bytes) -> bool:
+    service = view.service_by_name(name)
+    spec = decode_spec(encoded)
+    if service is None or spec is None:
+        return False
+    return is_same_program(spec.template, service.spec.template)
 
 
 def is_one_away(view: StoreView, service: Service) -> bool:
@@ -173,6 +201,8 @@ def was_taken_away(view: StoreView, service: Service, since: Instant) -> bool:
 class _Change(NamedTuple):
     number: int
     at: Instant
+    service: str
+    before: bytes
     is_removal: bool
 
 
@@ -183,7 +213,8 @@ def _later_changes(view: StoreView, service: Service, deployed_at: Instant) -> I
             continue
         for name, change in later.changes.items():
             if name != service.spec.name and change.before and change.before != change.after:
-                yield _Change(later.number, later.started_at, is_removal=not change.after)
+                is_removal = not change.after
+                yield _Change(later.number, later.started_at, name, change.before, is_removal)
 
 
 def _absences_of(view: StoreView, service: Service) -> Iterator[Absence]:
@@ -237,12 +268,22 @@ def _lost_at(view: StoreView, task: Task) -> Instant:
 
 def _deployed_at(view: StoreView, service: Service) -> Instant:
     """The last write of the deployment that has brought a service's version; 0 if none has."""
+    return _times_of_deployment(view, service)[0]
+
+
+def succeeded_at(view: StoreView, service: Service) -> Instant:
+    """When the deployment of a service's version has succeeded; 0 if it has not."""
+    return _times_of_deployment(view, service)[1]
+
+
+def _times_of_deployment(view: StoreView, service: Service) -> tuple[Instant, Instant]:
     update = service.update_status
     began_at = update.started_at if update else service.created_at
     for deployment in view.deployments.get(stack_of(service.spec), ()):
         if service.spec.name in deployment.changes and deployment.written_at >= began_at:
-            return deployment.written_at
-    return Instant(0)
+            has_succeeded = deployment.state is DeploymentState.SUCCEEDED
+            return deployment.written_at, deployment.ended_at if has_succeeded else Instant(0)
+    return Instant(0), Instant(0)
 
 
 def _siblings(view: StoreView, service: Service) -> Iterator[Service]:

@@ -1,6 +1,6 @@
 """What a stack's return to an earlier version wants: which service gets which stored spec."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping, Sequence
 from typing import Final, NamedTuple, TypeVar
 
 from msgspec.structs import replace
@@ -112,9 +112,30 @@ def plan(
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)
+    if not automatic:
+        steps += _untried_services(view, history, target, {step.name for step in steps})
     written = {step.name for step in steps}
     held = (service for service in held_for_job(view, stack) if service.spec.name not in written)
     return steps + [Step(service.spec.name, Action.KEEP, service, service.spec) for service in held]
+
+
+def _untried_services(
+    view: StoreView, history: Sequence[Deployment], target: int, written: Container[str]
+) -> list[Step]:
+    """A step for each unproven service that has failed a later version without being changed by it.
+
+    Only the rollback shows which version is to blame. It would else succeed while the crashes last.
+    """
+    names = {each.failed_service for each in history if each.number > target}
+    steps = []
+    for service in filter(None, map(view.service_by_name, sorted(names))):
+        name = service.spec.name
+        outcome = view.outcomes.get(service.id)
+        if name in written or service.spec.is_job or outcome is None or outcome.was_proven:
+            continue
+        step = Step(name, Action.UPDATE, service, registry_auth=service.registry_auth)
+        steps.append(_with_spec(step, service.spec))
+    return steps
 
 
 def untaken_steps(view: StoreView, stack: str, version: Deployment) -> list[Step]:

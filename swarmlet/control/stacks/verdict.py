@@ -152,8 +152,11 @@ def late_breakage(view: StoreView, stack: str, deployment: Deployment) -> Verdic
             continue
         if outcome.state is not OutcomeState.FAILED or outcome.was_proven or outcome.is_blamed:
             continue
+        # Crashes that its own deployment has outlasted were those of its start.
+        own_success = siblings.succeeded_at(view, service)
         has_begun_since = any(
-            each.began_at >= deployment.started_at and each.last.ended_at > outcome.grace_until
+            each.last.ended_at > outcome.grace_until
+            and not own_success < each.began_at < deployment.started_at
             for each in outcome.incidents
         )
         if not has_begun_since or siblings.is_one_away(view, service):

@@ -166,6 +166,19 @@ def test_an_application_that_crashes_until_its_database_is_up_is_updated_along_w
     assert (states(shop), shop.running_images("web")) == (["succeeded"] * 2, ["app:2"])
 
 
+def test_an_application_outlasts_the_update_of_a_database_without_a_check_that_it_depends_on(shop):
+    def file(version):
+        db = {"image": "app:3", "environment": [f"V={version}"]}
+        return {"services": {"db": db, "web": {"image": f"app:{version}", "depends_on": ["db"]}}}
+
+    shop.deploy(file(1))
+    crash_for(shop.cluster, "app:2", 30)
+    shop.deploy(file(2))
+    crash_for(shop.cluster, "app:1", 30)
+    shop.run("stack rollback shop")
+    assert (states(shop), shop.running_images("web")) == (["succeeded"] * 3, ["app:1"])
+
+
 @pytest.mark.parametrize(
     "deploy", [{"mode": "replicated-job"}, {"restart_policy": {"condition": "on-failure"}}]
 )

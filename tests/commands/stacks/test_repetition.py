@@ -113,6 +113,26 @@ def test_an_unchanged_deployment_fails_by_a_crash_loop_for_which_no_version_is_b
     assert shop.history()[-1]["State"] == "succeeded"
 
 
+@pytest.mark.parametrize("recovers", [False, True])
+@pytest.mark.parametrize("earlier", [{}, {"web": {"image": "app:4"}}])
+def test_a_rollback_tries_the_service_for_which_a_later_version_was_blamed(shop, earlier, recovers):
+    shop.deploy({"services": GOOD["services"] | earlier})
+    shop.deploy(FILE)
+    shop.deploy({"services": FILE["services"] | {"api": {"image": "app:3"}}})
+    with crashing(shop):
+        if not recovers:
+            shop.cluster.until(lambda: not shop.containers("web"))
+            shop.engine.programs["app:1"] = "crashes"
+            for container in shop.engine.containers.values():  # the next task may take one over
+                if container["Image"] == "app:1":
+                    container["Program"] = "crashes"
+    shop.run("stack rollback shop", 0 if recovers else 9)
+    if not recovers:
+        shop.run("stack rollback shop")
+    expected = ["app:1"] if recovers else [each["image"] for each in earlier.values()]
+    assert (shop.running_images("api"), shop.running_images("web")) == (["app:2"], expected)
+
+
 def test_a_rollback_skips_a_crashing_version_that_was_redeployed_with_atomic(shop, crashes):
     for _ in range(2):
         assert "after 10m" not in shop.deploy(FILE, "--atomic", status=9).err

@@ -279,6 +279,39 @@ def test_a_deployment_fails_if_the_version_that_it_excuses_keeps_crashing(world)
     assert world.states() == ["succeeded", "succeeded", "failed"]
 
 
+@pytest.mark.parametrize("recovers", [False, True])
+def test_an_excused_version_is_blamed_if_it_crashes_on_without_the_later_change(world, recovers):
+    world.deploy(db())
+    world.deploy(db(), web())
+    world.deploy(db("db:2"), web())
+    keep_crashing(world, "web", seconds=150)
+    world.write(db())
+    keep_crashing(world, "web", seconds=20 if recovers else 150, after=1)
+    world.tick(100)
+    assert world.states()[:3] == ["succeeded", "succeeded" if recovers else "failed", "failed"]
+
+
+@pytest.mark.parametrize("pause", [0, 20])
+def test_a_crash_before_a_later_deployment_does_not_let_both_succeed(world, pause):
+    world.deploy(db(), web())
+    world.tick(5)
+    crash(world)
+    world.tick(pause)
+    world.deploy(db("db:2"), web())
+    keep_crashing(world, "web", seconds=150)
+    assert world.states() == ["failed", "succeeded"]
+
+
+def test_crashes_at_its_start_do_not_blame_a_version_for_what_a_later_one_breaks(world):
+    world.send(db(), web())
+    world.tick(2)
+    crash(world)
+    world.tick(20)
+    world.deploy(db("db:2"), web())
+    keep_crashing(world, "web", seconds=150)
+    assert world.states() == ["succeeded", "failed"]
+
+
 def test_a_restart_does_not_take_its_proof_from_a_version(world):
     world.deploy(web())
     world.tick(70)
