@@ -114,12 +114,20 @@ class OutOfSequence(Collision):
             "rpc error: code = Unknown desc = update out of sequence",
             advice=f"read {subject or 'the object'} again and repeat the change on its new version",
         )
+        #: The message on swarmlet's own routes.
+        self.plain_message = f"another change of {subject or 'the object'} has come first"
 
 
 class FailedPrecondition(SwarmletError):
     """The cluster's state forbids the request, such as removing the last manager."""
 
     code, http_status, exit_status = "precondition", 400, 1
+
+
+class PartMissing(FailedPrecondition):
+    """A request names a part that the manager does not hold. To repeat it alone cannot help."""
+
+    code = "part-missing"
 
 
 class DataOutOfReach(FailedPrecondition):

@@ -213,6 +213,8 @@ def error_status(exc: SwarmletError, *, is_own_route: bool) -> int:
 
 def error_response(exc: SwarmletError, *, is_own_route: bool = False) -> ApiResponse:
     body: Json = {"message": exc.message, "code": exc.code}
+    if is_own_route and isinstance(exc, OutOfSequence):
+        body["message"] = exc.plain_message
     if exc.advice:
         body["advice"] = exc.advice
     # What is missing was named by the client. The objects of other errors may be hidden from it.

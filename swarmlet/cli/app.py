@@ -70,6 +70,8 @@ class App:
         self._printed_warnings: set[str] = set()
         #: What the user has been told. A daemon's warning that repeats one of these is skipped.
         self.explained: set[SpecNotice] = set()
+        #: The ends of the logs of crashes that were printed, each as a set of lines.
+        self.shown_logs: set[frozenset[str]] = set()
         #: The variables of the cluster's ``.env``, whose values no message may show.
         self.private_variables: dict[str, str] = {}
         #: Those of them whose values are taken out of all notes, warnings and errors.

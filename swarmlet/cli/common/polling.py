@@ -8,7 +8,7 @@ from swarmlet.cli.errors import DidNotConverge
 from swarmlet.client.api import Client, DaemonUnreachable, RemoteError
 from swarmlet.client.typed import decode
 from swarmlet.display.cells import ENDED
-from swarmlet.errors import OutOfSequence
+from swarmlet.errors import OutOfSequence, PartMissing
 from swarmlet.model.api.docker.base import ApiState
 
 T = TypeVar("T")
@@ -61,7 +61,7 @@ def retry_on_conflict(update: Callable[[], T]) -> T:
             return update()
         except RemoteError as error:
             is_dockers = error.message.endswith("update out of sequence")  # it sends no code
-            if error.remote_code != OutOfSequence.code and not is_dockers:
+            if error.remote_code not in {OutOfSequence.code, PartMissing.code} and not is_dockers:
                 raise
     return update()
 

@@ -77,11 +77,15 @@ def restart(app: App, names: tuple[str, ...], *, no_deps: bool) -> None:
 
 def _require_decided(app: App, project: ComposeProject, chosen: Sequence[str]) -> None:
     for name in chosen:
-        _, status = fetch_progress(app.client, project.deployed[name].details.id)
+        service, status = fetch_progress(app.client, project.deployed[name].details.id)
         # If no task runs, there is none to spare, and the restart may bring the corrected file.
         if status.running or status.step:
             lifecycle.require_decided(
-                status, retry="swarmlet compose up -d", undo="swarmlet compose rollback"
+                app,
+                service,
+                status,
+                retry="swarmlet compose up -d",
+                undo="swarmlet compose rollback",
             )
 
 

@@ -129,6 +129,8 @@ class CrashLogs:
         self._printed: set[str] = set()
 
     def show(self, view: ProgressView, statuses: Sequence[ServiceProgress]) -> None:
+        if self._app.quiet:
+            return  # the error brings the log
         for status in statuses:
             looping = [p.task_id for p in status.problems if p.task_id and p.times > 1]
             has_failed = status.failed or status.repeated_failure  # its error comes with the log
@@ -238,9 +240,15 @@ def _shortcomings(status: ServiceProgress) -> Iterator[str]:
 
 
 def failure_log_tail(app: App, task_ids: Iterable[str]) -> list[str]:
-    """Fetch the last log lines of the most recently listed failed task, formatted to print."""
+    """Fetch the last log lines of the most recently listed failed task, formatted to print.
+
+    There are none if this command has printed the same lines before.
+    """
     task = failing_task(task_ids)
     lines = last_lines(app, task, LAST_LINES) if task else []
+    if frozenset(lines) in app.shown_logs:  # stdout and stderr may come in either order
+        return []
+    app.shown_logs.add(frozenset(lines))
     hint = f"  (end of its log; for all lines: swarmlet task logs {task})"
     return [*(f"  | {line}" for line in lines), hint] if lines else []
 

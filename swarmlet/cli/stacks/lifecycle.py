@@ -12,6 +12,7 @@ from swarmlet.cli.common import targets
 from swarmlet.cli.common.limited_access import require_allowed
 from swarmlet.cli.common.options import DETACH, HUSH, TIMEOUT, ObjectNameType
 from swarmlet.cli.common.services import require_startable, set_stopped
+from swarmlet.cli.common.tasks import fetch_tasks
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.service import wait
@@ -21,13 +22,14 @@ from swarmlet.cli.stacks import ordered
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.superseded import without_superseded
 from swarmlet.cli.stacks.turn import Turn
+from swarmlet.client.api import encode_filters
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.grants import Changes
 from swarmlet.model.api.wanted_stacks import LifecycleRequest
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.sidecars import main_name_in
-from swarmlet.model.specs import stack_of
+from swarmlet.model.specs import is_same_program, stack_of
 from swarmlet.model.stack_planning.lifecycle import ending_stages
 from swarmlet.model.stack_planning.running import RunningStack
 from swarmlet.model.stack_plans import PlanKind
@@ -187,18 +189,20 @@ def _to_replace(app: App, services: Sequence[ApiService]) -> list[ApiService]:
     for service in services:
         if main_name_in(service.spec.labels) in names:
             continue  # each new main task gets new sidecars
-        _, status = fetch_progress(app.client, service.id)
+        present, status = fetch_progress(app.client, service.id)
         if status.stopped:
             continue
         if status.job or status.scheduled:
             app.note(f"service {status.name}: a job, which does not run again")
             continue
-        require_decided(status)
+        require_decided(app, present, status)
         chosen.append(service)
     return chosen
 
 
-def require_decided(status: ServiceProgress, *, retry: str = "", undo: str = "") -> None:
+def require_decided(
+    app: App, service: ApiService, status: ServiceProgress, *, retry: str = "", undo: str = ""
+) -> None:
     """Refuse to restart a service with a paused update or a release in progress.
 
     All tasks would get a version that has failed, or is being tested. ``retry`` and ``undo`` are
@@ -208,7 +212,7 @@ def require_decided(status: ServiceProgress, *, retry: str = "", undo: str = "")
     if status.step:
         state = "a release in progress"
         go_on = f"swarmlet service promote --full {status.main or name}"
-    elif status.health.state == ServiceState.PAUSED:
+    elif status.health.state == ServiceState.PAUSED and not _was_only_restarted(app, service):
         state = "a paused update"
         go_on = retry or f"swarmlet service update --force {name}"
     else:
@@ -218,6 +222,17 @@ def require_decided(status: ServiceProgress, *, retry: str = "", undo: str = "")
         f"{name} has {state}, so nothing was restarted",
         advice=f"to go back: {undo}; to go on: {go_on}",
     )
+
+
+def _was_only_restarted(app: App, service: ApiService) -> bool:
+    """Whether a service's last update was a restart, and no task of an older version is left."""
+    wanted = service.spec.template
+    earlier = service.previous_spec
+    if earlier is None or not is_same_program(earlier.template, wanted):
+        return False
+    tasks = fetch_tasks(app, encode_filters(service=[service.id]))
+    running = (task for task in tasks if task.status.state == "running")
+    return all(task.spec.container == wanted.container for task in running)
 
 
 def _set_all(

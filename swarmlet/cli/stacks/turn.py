@@ -15,7 +15,7 @@ from swarmlet.cli.stacks.uploads import send_excess
 from swarmlet.client.api import RemoteError
 from swarmlet.client.typed import ask, ask_if_supported
 from swarmlet.display.changes import author_cells
-from swarmlet.errors import OutOfSequence, SwarmletError
+from swarmlet.errors import OutOfSequence, PartMissing, SwarmletError
 from swarmlet.model.api import plan_routes
 from swarmlet.model.api.plan_routes import (
     PlanProgress,
@@ -85,6 +85,8 @@ class Turn:
         self.check_again: Callable[[], object] = lambda: None
         #: Whether the command asks for nothing new. No plan gives way to it then.
         self.changes_nothing: Callable[[], bool] = lambda: False
+        #: Whether it has no step to take. The manager may then let it pass the line.
+        self.writes_nothing: Callable[[], bool] = lambda: False
         self._app = app
         self._asked_at = turns.now
         self._is_in_line = False
@@ -150,7 +152,8 @@ class Turn:
     ) -> Reply:
         for _ in range(ATTEMPTS):
             with self._leaving_line_on(BaseException):
-                if (self.ahead or self.has_waited) and not replaces:
+                must_wait = self.has_waited or (self.ahead and not self.writes_nothing())
+                if must_wait and not replaces:
                     self._wait(timeout)
                     self.check_again()
                 request = work_out()
@@ -179,7 +182,7 @@ class Turn:
             if not isinstance(error, RemoteError) or error.status == 503:
                 self._is_in_line = False  # to leave it would cancel the plan, if that has begun
                 error.outcome = f"the cluster may have begun the {self.kind}; {self.ways_on}"
-            elif error.remote_code == OutOfSequence.code:
+            elif error.remote_code in {OutOfSequence.code, PartMissing.code}:
                 return None
             raise
 

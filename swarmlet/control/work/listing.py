@@ -8,7 +8,8 @@ from swarmlet.control.work.cluster import cluster_work
 from swarmlet.control.work.machines import machine_work
 from swarmlet.control.work.stacks import stack_work
 from swarmlet.control.work.volumes import volume_work
-from swarmlet.model.api.work import Work, WorkState
+from swarmlet.model.api.work import Work, WorkState, WorkSubject, work_id
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.store import StoreView
 
@@ -38,13 +39,20 @@ def _position(work: Work) -> tuple[int, int]:
     return rank, 0 if work.is_open else -(work.began_at or work.ended_at)
 
 
-def present_work(found: Sequence[Work], now: Instant) -> Iterator[Work]:
+def present_work(view: StoreView, found: Sequence[Work], now: Instant) -> Iterator[Work]:
     """Yield all unfinished operations, and for other objects one that has just ended."""
     shown: set[tuple[str, str]] = set()
+    # A restart or an unchanged deployment must not hide that the stack's version has failed.
+    failed_versions = {
+        work_id(WorkSubject.STACK, stack, history[-1].id)
+        for stack, history in view.deployments.items()
+        if history and history[-1].state is DeploymentState.FAILED
+    }
     for work in found:
         key = work.subject, work.name
         has_just_ended = abs(now - work.ended_at) < END_SHOWN
-        if work.state in _FIRST or (has_just_ended and key not in shown):
+        is_latest = key not in shown or work.id in failed_versions
+        if work.state in _FIRST or (has_just_ended and is_latest):
             yield work
         shown.add(key)
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from swarmlet.api.access.ownership import require_own_stack
 from swarmlet.api.handler import ApiCall
 from swarmlet.api.routing import typed_route
-from swarmlet.errors import FailedPrecondition, OutOfSequence
+from swarmlet.errors import FailedPrecondition, PartMissing
 from swarmlet.features.base import FeatureContext, NodePart
 from swarmlet.model.api.wanted_stacks import SEND_PART, HeldPart, WantedPart, WantedStack
 
@@ -60,19 +60,22 @@ class PartHolder(NodePart):
         return ident
 
     def take(self, stack: str, idents: Sequence[str]) -> list[bytes]:
-        """Remove these parts, and return them. Raises OutOfSequence unless all are here."""
+        """Remove these parts, and return them. Raises PartMissing unless all are here."""
         found = [self._held.pop((stack, ident), None) for ident in idents]
         if not all(found):
             # With Prune, a request without one of its parts would remove those services.
-            raise OutOfSequence(f"the parts of this request for stack {stack}")
+            raise PartMissing(
+                "Parts: this manager does not hold all of them; nothing was changed",
+                advice="a part lasts for one request and ten minutes; send all parts again",
+            )
         return [part.encoded for part in found if part]
 
 
 async def send_part(call: ApiCall, part: WantedPart) -> HeldPart:
     """Send some services ahead of a deployment or a preview that is too large for one request.
 
-    This manager holds them for ten minutes, and for one request. If that finds a part missing, it
-    is a conflict; then send all parts again.
+    This manager holds them for ten minutes, and for one request. If that finds a part missing, its
+    error has the code ``part-missing``; then send all parts again.
     """
     stack = call.params["name"]
     require_own_stack(call.caller, stack)
@@ -81,7 +84,7 @@ async def send_part(call: ApiCall, part: WantedPart) -> HeldPart:
 
 
 async def with_parts(call: ApiCall, wanted: _Wanted) -> _Wanted:
-    """A request with the services of the parts that it names. Raises OutOfSequence."""
+    """A request with the services of the parts that it names. Raises PartMissing."""
     if not wanted.parts:
         return wanted
     services = list(wanted.services)

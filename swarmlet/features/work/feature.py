@@ -24,7 +24,7 @@ async def list_work(call: ApiCall, query: WorkQuery) -> WorkList:
 
     found = await run_steps(steps())
     return WorkList(
-        tuple(named_work(found, query.name) if query.name else present_work(found, now))
+        tuple(named_work(found, query.name) if query.name else present_work(view, found, now))
     )
 
 

@@ -50,7 +50,7 @@ def states(shop):
 def test_each_command_shows_a_crash_loop_with_its_log_and_ends_within_a_minute(shop, line, status):
     shop.write({"services": {"web": CRASHES}})
     result = within_a_minute(shop, line, status)
-    assert LOG in result.err
+    assert result.err.count(LOG) == 1
 
 
 @pytest.mark.parametrize(
@@ -265,3 +265,31 @@ def test_an_outage_keeps_its_beginning_and_its_count_also_if_a_correction_does_n
     assert outage() == began
     [reason] = shop.cluster.get("/services/shop_web?health=true")["Health"]["Reasons"]
     assert reason["Times"] > 40
+
+
+def test_a_restart_does_not_hide_a_failed_version_from_the_list_of_work(shop):
+    shop.deploy({"services": {"web": CRASHES, "api": {"image": "app:1"}}}, status=9)
+    shop.run("compose -p shop restart api")
+    rows = shop.cluster.get("/swarmlet/work")["Work"]
+    assert [(row["Kind"], row["State"]) for row in rows] == [
+        ("restart", "succeeded"),
+        ("deployment", "failed"),
+    ]
+
+
+@pytest.mark.parametrize("line", ["compose -p shop restart web", "restart shop"])
+def test_a_restart_that_has_failed_can_be_repeated(shop, line):
+    web = {"image": "app:1", "restart": "always", "deploy": {"replicas": 2}}
+    shop.write({"services": {"web": web}})
+    shop.run(f"{UP} -d")
+    shop.take_events()
+    command = shop.cluster.start(*line.split())
+    shop.cluster.until(shop.take_starts)
+    shop.cluster.sleep(0.5)
+    for container in shop.containers("web"):
+        shop.engine.end(container["Id"], 1)
+    assert shop.cluster.finish(command).status == 9
+    shop.cluster.until(lambda: shop.containers("web"))
+    shop.cluster.sleep(2)
+    assert shop.service("web")["UpdateStatus"]["State"] == "paused"
+    shop.run(line)

@@ -147,13 +147,13 @@ def test_the_command_sends_a_large_stack_in_parts_and_the_manager_plans_it_whole
     assert paths[paths.index(DEPLOY) - 2 : paths.index(DEPLOY)] == [PARTS, PARTS]
 
 
-def test_a_request_whose_part_has_expired_is_a_conflict_and_prunes_nothing(shop, monkeypatch):
+def test_a_request_whose_part_has_expired_is_refused_and_prunes_nothing(shop, monkeypatch):
     monkeypatch.setattr(holder, "HELD_FOR", 1.0)
     shop.run("network create net")
     deploy(shop, spec_of("a"), spec_of("b"))
     part = shop.cluster.post(PARTS, {"Services": [spec_of("b")]})
     shop.cluster.sleep(2)
-    with shop.unchanged(), pytest.raises(AssertionError, match="out of sequence"):
+    with shop.unchanged(), pytest.raises(AssertionError, match="does not hold all"):
         deploy(shop, spec_of("a"), Parts=[part["ID"]], Prune=True)
 
 
