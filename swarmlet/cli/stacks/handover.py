@@ -59,6 +59,7 @@ class Handover:
         turn.check_again = options.check_again
         if turn.kind is PlanKind.DEPLOYMENT:
             turn.changes_nothing = self._preparation.changes_nothing
+            turn.writes_nothing = self._preparation.writes_nothing
         first = self._hand_over()
         for other in turn.ahead if options.replaces else ():
             app.warn(f"this replaces {describe(other)}")

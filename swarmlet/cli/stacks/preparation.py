@@ -156,15 +156,24 @@ class Preparation:
 
     def changes_nothing(self) -> bool:
         """Whether the stack has the wanted specs already, or gets them from the plan that runs."""
+        plan = self._quiet_preview()
+        return plan is not None and plan.changes_nothing
+
+    def writes_nothing(self) -> bool:
+        """Whether the stack has the wanted specs already, and keeps them."""
+        plan = self._quiet_preview()
+        return plan is not None and plan.changes_nothing and plan.writes_nothing
+
+    def _quiet_preview(self) -> PlanPreview | None:
         if not self._options.manager_plans:
-            return False
+            return None
         quiet = copy.copy(self._app)
         quiet.quiet = True  # its notes come when the deployment's turn has come
         try:
             loaded = self._with_image_volumes(quiet, self._options._replace(dry=True))
-            return self._preview_by_names(loaded).changes_nothing
+            return self._preview_by_names(loaded)
         except SwarmletError:
-            return False  # the plan that runs may yet remove the cause
+            return None  # the plan that runs may yet remove the cause
 
     def _preview_by_names(self, loaded: LoadedStack) -> PlanPreview:
         """The plan for specs that only name their networks and files, which may not exist yet."""

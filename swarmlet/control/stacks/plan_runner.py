@@ -65,7 +65,7 @@ class PlanRunner:
         if cleanup.is_due(self._view, self._plan):
             return None  # that needs calls to the nodes, so another task of the leader ends it
         if not self._judge.pending:
-            return self._await_goal()
+            return self.await_goal()
         if jobs := turns.awaited_jobs(self._view, self._stack, self._plan):
             return self._wait([Verdict(Readiness.STARTING, "its last run goes on").of(jobs[0])])
         if jobs := turns.awaited_one_offs(self._view, self._plan):
@@ -141,7 +141,8 @@ class PlanRunner:
 
     # --- the goal ---------------------------------------------------------------------------------
 
-    def _await_goal(self) -> EndPlan | None:
+    def await_goal(self) -> EndPlan | None:
+        """End a plan that has taken all its steps, once its services have come up or failed."""
         judge = self._judge
         if self._is_overtaken():
             return self._give_way(f"somebody else changed {self._stack} meanwhile")

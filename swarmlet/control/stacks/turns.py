@@ -1,6 +1,6 @@
 """Decides what a plan must wait for, so that a stack has one writer at a time."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import takewhile
 from typing import Final
 
@@ -43,6 +43,17 @@ def ahead_of(view: StoreView, stack: str, plan_id: str) -> list[Plan | Deploymen
     if version is None or any(plan.id == version.id for plan in line):
         return [*plans]
     return [version, *plans]
+
+
+def may_be_changed_by(work: Plan | Deployment, is_concerned: Callable[[str], bool]) -> bool:
+    """Whether work that is ahead in line may still write, stop or take back such a service."""
+    if isinstance(work, Deployment):
+        is_unwritten = work.state is DeploymentState.APPLYING or work.needs_rollback
+        return is_unwritten or any(map(is_concerned, (*work.changes, *work.obsolete)))
+    if work.state is PlanState.WAITING:
+        return not work.changes_nothing  # its steps are not known yet
+    steps = (s for s in work.pending() if s.changes_service or s.action is StepAction.STOP)
+    return any(is_concerned(step.service) for step in steps)
 
 
 def unfinished_version(view: StoreView, stack: str) -> Deployment | None:

@@ -139,11 +139,12 @@ def _open_plan(view: StoreView, stack: str, plan: Plan, now: Instant) -> Work:
 
 def _with_plan_end(work: Work, plan: Plan) -> Work:
     failure = plan.failure
+    if not plan.steps and plan.cleanup is None and (failure or plan.changes_nothing):
+        # It has only stood in line, or passed it. As the newest work, it would hide how the one
+        # before it ends.
+        work = replace(work, began_at=Instant(0), ended_at=Instant(0))
     if failure is None:
         return replace(work, state=WorkState.SUCCEEDED)
-    if not plan.steps and plan.cleanup is None:
-        # It has only stood in line. As the newest work, it would hide how the one before it ends.
-        work = replace(work, began_at=Instant(0), ended_at=Instant(0))
     by_somebody = failure.cause in {FailureCause.CANCELLED, FailureCause.OVERTAKEN}
     work = replace(work, was_overtaken=by_somebody)
     return _failed(work, failure.plain_message or failure.message, failure.service)

@@ -45,6 +45,7 @@ from swarmlet.model.stack_plans import (
     Goal,
     Plan,
     PlanFailure,
+    PlanKind,
     PlanState,
     StepAction,
     StepEffect,
@@ -181,6 +182,22 @@ async def begin_plan(call: ApiCall, request: PlanRequest) -> PlanProgress:
         while _find(call).is_open:
             await next_change()
     return replace(await report(call), warnings=tuple(admitted.warnings))
+
+
+async def record_success(call: ApiCall) -> PlanProgress:
+    """Store a deployment without steps as succeeded, so that it can be followed like any other."""
+    stack = call.params["name"]
+    plan = Plan(
+        id=call.params["id"],
+        kind=PlanKind.DEPLOYMENT,
+        author=await service_history.identify_author(call),
+        by_deployer=not call.caller.is_admin,
+        changes_nothing=True,
+        request_digest=await repeats.request_digest(call),
+    )
+    await call.backend.propose(JoinLine(stack=stack, plan=plan))
+    await call.backend.propose(EndPlan(stack=stack, id=plan.id, expect=PlanState.WAITING))
+    return await report(call)
 
 
 async def _store(call: ApiCall, command: BeginPlan) -> None:

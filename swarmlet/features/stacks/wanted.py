@@ -14,10 +14,11 @@ from swarmlet.api.handler import ApiCall
 from swarmlet.api.routes import services
 from swarmlet.api.routing import typed_route
 from swarmlet.control.stacks.addresses import require_addresses
+from swarmlet.control.stacks.passing import may_pass
 from swarmlet.control.stacks.rehearsals.rights import require_no_copy
 from swarmlet.control.stacks.rollback import with_present_files
 from swarmlet.control.stacks.running import running_stack
-from swarmlet.errors import InvalidInput
+from swarmlet.errors import InvalidInput, OutOfSequence
 from swarmlet.features.stacks import plans, uploads
 from swarmlet.features.stacks.contradictions import require_fitting_treatments
 from swarmlet.model.api.docker.base import Editable
@@ -58,7 +59,8 @@ _KINDS: Final = (PlanKind.DEPLOYMENT, PlanKind.START, PlanKind.RESTART)
 async def deploy_stack(call: ApiCall, request: DeployRequest) -> BegunPlan:
     """Give a stack these services. The manager computes the plan, and the leader carries it out.
 
-    It is a conflict if another plan comes first. Then wait in line, or set ``Replaces``.
+    It is a conflict if another plan comes first. Then wait in line, or set ``Replaces``. A request
+    whose services are as it wants them, and stay so, succeeds at once.
     """
     stack = call.params["name"]
     call = plans.for_plan(call, request.id)
@@ -68,12 +70,33 @@ async def deploy_stack(call: ApiCall, request: DeployRequest) -> BegunPlan:
     view = call.backend.view()
     if request.seen is None:
         request = replace(request, seen=service_versions(view, stack))
-    plans.require_turn(call, request.seen, replaces=request.replaces)
+    try:
+        plans.require_turn(call, request.seen, replaces=request.replaces)
+    except OutOfSequence:
+        if passed := await _pass_the_line(call, request):
+            return passed
+        raise
     waiting = find_plan(view, stack, call.params["id"])
     jobs_run = [*plans.jobs_run_since(view, stack, waiting)] if waiting else []
     planned = await _plan(call, await _resolved(call, request), jobs_run)
     progress = await plans.begin_plan(call, planned.as_request(request))
     return BegunPlan(**asdict(planned.report), progress=progress)
+
+
+async def _pass_the_line(call: ApiCall, request: DeployRequest) -> BegunPlan | None:
+    """Succeed out of turn with a request that has nothing to do; None if it must wait."""
+    stack = call.params["name"]
+    seen = service_versions(call.backend.view(), stack)
+    try:
+        planned = await _plan(call, await _resolved(call, request), ())
+    except InvalidInput:
+        return None  # the plan that runs may yet remove the cause
+    view = call.unfiltered.view()  # only that has the logins
+    asked = replace(request, id=call.params["id"])
+    is_current = seen == service_versions(call.backend.view(), stack)
+    if not (is_current and may_pass(view, stack, asked, planned, call.backend.now())):
+        return None
+    return BegunPlan(**asdict(planned.report), progress=await plans.record_success(call))
 
 
 async def preview_stack(call: ApiCall, request: PreviewRequest) -> PlanPreview:

@@ -175,6 +175,14 @@ class StackPlan(ApiBody, frozen=True, kw_only=True):
     #: The services that would be removed with ``Prune``.
     orphans: tuple[str, ...] = ()
 
+    @property
+    def writes_nothing(self) -> bool:
+        """Whether all its services are to run, and are as wanted already."""
+        return not self.obsolete and all(
+            (step.effect, step.action, step.starts) == (ServiceEffect.KEEP, StepAction.RUN, False)
+            for step in self.steps
+        )
+
 
 class PlanPreview(StackPlan, frozen=True, kw_only=True):
     #: Each service has its wanted spec, or gets it from the plan that runs.

@@ -97,6 +97,43 @@ def test_an_up_that_only_runs_a_job_again_does_not_reject_a_slower_release(clust
     assert site.versions() == {"web": 2, "worker": 2}
 
 
+@pytest.mark.parametrize("options", [(), ("--wait",)])
+def test_an_up_that_changes_nothing_does_not_wait_for_a_migration(cluster, options):
+    site = Site(cluster)
+    release = site.migrating(2)
+    cluster.sleep(10)
+    with site.unchanged():
+        assert "1 service unchanged" in cluster.finish(site.up(2, *options, "worker")).err
+    site.end_migration()
+    assert site.status_of(release) == 0
+    assert site.versions() == {"web": 2, "worker": 2}
+
+
+def test_an_up_that_changes_nothing_yet_does_not_pass_the_deployment_that_it_reverts(cluster):
+    site = Site(cluster)
+    site.migrating(2)
+    cluster.sleep(10)
+    site.in_line(3)
+    revert = site.up(2, "worker")
+    cluster.until(lambda: "waiting for" in revert.err)
+    site.end_migration()
+    site.until_runs(migrate=3)
+    site.end_migration()
+    assert site.status_of(revert) == 0
+    assert site.versions() == {"web": 3, "worker": 2}
+
+
+def test_an_up_that_changes_nothing_waits_if_its_service_may_be_taken_back(cluster):
+    site = Site(cluster)
+    site.migrating(2, env={"ATOMIC": "true"})
+    cluster.sleep(10)
+    same = site.up(2, "worker")
+    cluster.until(lambda: "waiting for" in same.err)
+    site.end_migration(1)
+    assert site.status_of(same) == 0
+    assert site.versions()["worker"] == 2
+
+
 def in_small_network(**replicas):
     """A stack in a network with five addresses."""
     services = {name: APP | {"deploy": {"replicas": count}} for name, count in replicas.items()}

@@ -212,3 +212,21 @@ def test_a_stop_or_restart_that_makes_no_sense_changes_nothing(shop, body, error
     shop.deploy(CHAIN)
     with shop.unchanged(), pytest.raises(AssertionError, match=error):
         shop.cluster.post(LIFECYCLE, body)
+
+
+def test_a_request_conflicts_with_a_running_plan_only_if_it_changes_something(shop):
+    shop.run("network create net")
+    deploy(shop, spec_of("db"))
+    shop.cluster.sleep(10)
+    job = spec_of("job")
+    job["Spec"]["Mode"] = {"ReplicatedJob": {}}
+    shop.cluster.post(DEPLOY, {"Services": [job]})
+    shop.cluster.until(lambda: shop.containers("job"))
+    with shop.unchanged():
+        assert effects(deploy(shop, spec_of("db"))) == [("db", "keep")]
+        for request in (
+            {"Services": [spec_of("db", "app:2")]},
+            {"Services": [spec_of("db")], "Prune": True},
+        ):
+            with pytest.raises(AssertionError, match="another change of stack shop has come first"):
+                shop.cluster.post(DEPLOY, request)
