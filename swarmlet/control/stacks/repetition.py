@@ -31,7 +31,8 @@ def unproven_recovery(
     """
     failing_since = _failing_since(view, stack)
     # A crashing service must not block the releases of all others.
-    is_release = version is not None and any(map(is_new_version, version.changes.values()))
+    changes = () if version is None or version.is_rollback else version.changes.values()
+    is_release = any(map(is_new_version, changes))
 
     def is_known_to_fail(service: Service, incident: Incident) -> bool:
         if incident.streak >= CRASH_LOOP and not is_release:

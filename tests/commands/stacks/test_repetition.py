@@ -119,14 +119,11 @@ def test_a_rollback_tries_the_service_for_which_a_later_version_was_blamed(shop,
     shop.deploy({"services": GOOD["services"] | earlier})
     shop.deploy(FILE)
     shop.deploy({"services": FILE["services"] | {"api": {"image": "app:3"}}})
-    with crashing(shop):
-        if not recovers:
-            shop.cluster.until(lambda: not shop.containers("web"))
-            shop.engine.programs["app:1"] = "crashes"
-            for container in shop.engine.containers.values():  # the next task may take one over
-                if container["Image"] == "app:1":
-                    container["Program"] = "crashes"
-    shop.run("stack rollback shop", 0 if recovers else 9)
+    with crashing(shop) as crashes:
+        if recovers:
+            crashes.cancel()
+        shop.cluster.until(lambda: shop.containers("web"))
+        shop.run("stack rollback shop", 0 if recovers else 9)
     if not recovers:
         shop.run("stack rollback shop")
     expected = ["app:1"] if recovers else [each["image"] for each in earlier.values()]
