@@ -34,11 +34,13 @@ def unproven_recovery(
     changes = () if version is None or version.is_rollback else version.changes.values()
     is_release = any(map(is_new_version, changes))
 
-    def is_known_to_fail(service: Service, incident: Incident) -> bool:
-        if incident.streak >= CRASH_LOOP and not is_release:
-            return True  # whether or not a deployment is blamed for it
+    def run_to_outlast(service: Service, incident: Incident) -> int:
         has_failed = failing_since is not None and incident.last.ended_at >= failing_since
-        return has_failed and trial.applies_to(service.spec)
+        if has_failed and trial.applies_to(service.spec):
+            return incident.longest_run
+        # No deployment is blamed, so its longest run may be a good one that an outage has ended.
+        is_looping = incident.streak >= CRASH_LOOP and not is_release
+        return incident.last.length_of_run if is_looping else 0
 
     for service in services:
         # Spares a look at each task of a stack that is well.
@@ -48,11 +50,10 @@ def unproven_recovery(
             continue
         for task in (task for task in view.active_tasks(service.id) if task.serves):
             incident = incidents.before(view, service, task)
-            if incident is None or not is_known_to_fail(service, incident):
-                continue
-            if incident.longest_run < MONITOR:
+            run = run_to_outlast(service, incident) if incident else 0
+            if incident is None or run < MONITOR:
                 continue  # every deployment watches its tasks for longer
-            if abs(now - task.up_since) < min(2 * incident.longest_run, trial.FIRST_MINUTE):
+            if abs(now - task.up_since) < min(2 * run, trial.FIRST_MINUTE):
                 crash = incident.last
                 waiting = Verdict(
                     Readiness.HINDERED, crash.message, crash.plain_message, is_stuck=True

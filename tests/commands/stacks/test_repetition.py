@@ -113,6 +113,17 @@ def test_an_unchanged_deployment_fails_by_a_crash_loop_for_which_no_version_is_b
     assert shop.history()[-1]["State"] == "succeeded"
 
 
+def test_an_unchanged_up_does_not_wait_after_an_outage_that_has_ended(shop):
+    shop.write(FILE)
+    shop.run(UP)
+    shop.cluster.sleep(70)
+    for _ in range(5):
+        [container] = shop.cluster.until(lambda: shop.containers("web"))
+        shop.engine.end(container["Id"], 3)
+    shop.cluster.sleep(15)
+    assert "has crashed" not in shop.run(UP).err
+
+
 @pytest.mark.parametrize("recovers", [False, True])
 @pytest.mark.parametrize("earlier", [{}, {"web": {"image": "app:4"}}])
 def test_a_rollback_tries_the_service_for_which_a_later_version_was_blamed(shop, earlier, recovers):
