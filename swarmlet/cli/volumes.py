@@ -457,6 +457,7 @@ def restore(app: App, /, volume: str, *, yes: bool, **options: Unpack[_RestoreOp
         app.note(f"a database in {options['into']} will have the users and passwords of {volume}")
         _confirm_replacement(app, options["into"], data, fate, yes=yes)
     elif not options["name"]:
+        warn_of_journals_of_volumes(app, [volume])
         app.confirm(f"Restart the tasks of {volume} with the data of {source}?", assume_yes=yes)
     filled = [request.name or volume]
     with then_wait_for_services(app, filled, options["timeout"], detach=options["detach"]):
@@ -525,6 +526,7 @@ def _confirm_replacement(app: App, volume: str, data: str, fate: str, *, yes: bo
         app.warn(f"there is no volume {volume} yet, so it is created")
         app.confirm(f"Create {volume} with {data}?", assume_yes=yes)
         return
+    warn_of_journals_of_volumes(app, [volume])  # they are not set aside with the data
     question = f"Give {volume} {data}, and restart its tasks? Its present data is {fate}."
     app.confirm(question, assume_yes=yes)
 

@@ -8,6 +8,7 @@ import msgspec
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.known_settings import require_known_after
+from swarmlet.cli.common.loose_journals import warn_of_loose_journals
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import NoSuchObject
@@ -140,6 +141,9 @@ class Preparation:
         self._require_cluster_support(desired)
         require_lasting_at_start(self._app, desired)
         self._warn_of_changes(replaced, desired)
+        # Afterwards is too late: a new container may have no journal yet that would be found.
+        renewed = (each.existing for each in desired.values() if each.update.gets_new_tasks)
+        warn_of_loose_journals(self._app, (each.details.spec for each in renewed if each))
 
         obsolete = sorted(existing.keys() - desired.keys())
         change = PreparedStack(self._wanted(loaded, asked), asked, desired, self._existing)

@@ -50,7 +50,7 @@ class LooseJournal(ApiBody, frozen=True):
     def danger(self) -> str:
         return (
             f"{self.service} mounts only the file {self.path}, so its journal {self.journal} with "
-            "the latest commits is in no copy or backup, and is lost at a move, an update or a down"
+            "the latest commits is in no copy or backup, and is lost with the container"
         )
 
     @property

@@ -444,6 +444,8 @@ class TestAFileThatIsMountedAlone:
             "node drain n1",
             "compose stop",
             "compose down",
+            "compose up -d --force-recreate",
+            "volume restore VOLUME --from /dev/null",
             "compose fetch ./app.db --to copy.tar",
             "volume backup VOLUME",
             "volume move VOLUME n1",
