@@ -18,11 +18,15 @@ jobs:
     # A virtual machine, not a container: the tests start engines and create network namespaces.
     runs-on: ubuntu-24.04
     timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        tier: [first, real]
     steps:
       - uses: actions/checkout@v5
         with:
           # Tests take the earlier releases from the history, and are skipped in a shallow clone.
           fetch-depth: 0
           persist-credentials: false
-      - name: Run the checks and the first two tiers of tests
-        run: sudo .ci/run
+      - name: Run one tier of the tests, and the checks with the first
+        run: sudo .ci/run --${{ matrix.tier }}
