@@ -1,0 +1,1 @@
+"""Draws guards by a seed, takes each out, and runs the tests in which it refuses something."""
