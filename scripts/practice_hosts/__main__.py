@@ -71,7 +71,8 @@ def main() -> None:
         print(f"export {variable}={shlex.quote(value)};")
     print(
         "\nThe machines a, b, c and d are up, and empty. Continue with docs/tutorial.md:\n\n"
-        "    swarmlet setup root@a root@b root@c\n\n"
+        "    cd examples/guestbook\n"
+        "    swarmlet setup root@a\n\n"
         f"To remove them: sudo {programs}/swarmlet playground down --name {name}",
         file=sys.stderr,
     )

@@ -42,11 +42,12 @@ TOLERATE_LOAD = Step("swarmlet update --suspect-after 20s --down-after 60s", [])
 AFTER_RELEASE = (
     Step('curl -fsS --cacert <(swarmlet certificate root) "https://$DOMAIN"', ["Hello, cluster"]),
     Step('curl -fsS "$WEBHOOK"', ["tutorial: stack guestbook was rolled back"]),
+    Step("swarmlet service why guestbook_db", ["a copy has all commits"]),
     Step("SWARMLET_CREDENTIAL=$PIPELINE swarmlet client whoami", ["deployer"]),
 )
 
 #: Run after the recovery.
-AT_THE_END = (AFTER_RELEASE[0], Step("stat -c %a backup.env", ["600"]))
+AT_THE_END = (AFTER_RELEASE[0], Step("stat -c %a ~/guestbook.env", ["600"]))
 
 
 def read_steps():
@@ -55,12 +56,17 @@ def read_steps():
     return [Step(command, shown) for command, *shown in parts]
 
 
-def test_tutorial_has_at_most_twelve_commands():
-    first, second, *_ = steps = read_steps()
-    assert (first.command, second.command) == (PRACTICE, "swarmlet setup root@a root@b root@c")
-    assert len(steps) <= 12
+def test_the_site_is_up_on_one_machine_after_three_commands():
+    practice, _folder, setup, _secret, _up, visit, *_ = steps = read_steps()
+    assert (practice.command, setup.command) == (PRACTICE, "swarmlet setup root@a")
+    assert visit.command.startswith("curl ")
     commands = (step.command.replace("(umask 077 && ", "(") for step in steps)
     assert not [command for command in commands if re.search(r"&&|;", command)]
+
+
+def test_the_tutorial_shows_the_file_that_it_deploys():
+    _comment, _, file = (CHECKOUT / "examples/guestbook/compose.yml").read_text().partition("\n")
+    assert f"```yaml\n{file}```" in (CHECKOUT / "docs/tutorial.md").read_text()
 
 
 @pytest.fixture
@@ -81,12 +87,13 @@ def practice_settings(capable):
 
 @pytest.mark.timeout(1800)  # 200 s alone, and several times that beside other tests
 def test_tutorial_works_as_written(practice_settings, tmp_path):
-    (tmp_path / "examples").symlink_to(CHECKOUT / "examples")
+    shutil.copytree(CHECKOUT / "examples/guestbook", tmp_path / "examples/guestbook")
     name, settings = practice_settings
-    _practice, setup, *others, backup, loss, recovery = read_steps()
+    _practice, folder, setup, *others, backup, loss, recovery = read_steps()
     # The test is root already, and its playground has another name.
-    own = loss.command.replace("sudo .venv/bin/", "").replace("--name practice", f"--name {name}")
-    steps = [setup, TOLERATE_LOAD, *others, *AFTER_RELEASE, backup, Step(own, []), recovery]
+    own = loss.command.removeprefix("sudo ../../.venv/bin/")
+    loss = Step(own.replace("--name practice", f"--name {name}"), [])
+    steps = [folder, setup, TOLERATE_LOAD, *others, *AFTER_RELEASE, backup, loss, recovery]
     steps += AT_THE_END
     script = settings + "set -o pipefail\n"
     for step in steps:

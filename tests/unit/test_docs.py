@@ -155,7 +155,7 @@ def test_the_parser_accepts_the_commands_in_the_docs(path):
 
 @pytest.mark.parametrize("path", WRITTEN_PAGES, ids=page)
 def test_the_stack_files_in_the_docs_are_valid(path, tmp_path, capsys, monkeypatch):
-    for name in ("NPM_TOKEN", "DB_PASSWORD"):
+    for name in ("NPM_TOKEN", "DB_PASSWORD", "DOMAIN"):
         monkeypatch.setenv(name, "secret")
     for example in YAML.findall(path.read_text()):
         (tmp_path / "stack.yml").write_text(whole_stack(example))
