@@ -1048,3 +1048,14 @@ def test_an_interrupted_restore_says_that_it_goes_on(cluster, install):
 
     result = cluster.run("compose", "restore", "./data", "--yes", on_request=interrupt)
     assert (result.status, f"swarmlet volume cancel {VOLUME}" in result.err) == (130, True)
+
+
+def test_the_cluster_forgets_the_mounts_of_the_services_that_were_removed_first(
+    cluster, compose, monkeypatch
+):
+    monkeypatch.setattr(removed_services, "KEPT", 2)
+    for service in ("c", "a", "b"):
+        mount(f"./{service}:/d", service=service)
+        compose("up -d")
+        compose("down")
+    assert sorted(cluster.world.view.removed_services) == ["shop_a", "shop_b"]
