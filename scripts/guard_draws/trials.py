@@ -34,6 +34,7 @@ def copy_of(checkout: Path) -> Iterator[Path]:
         copy = Path(folder) / "checkout"
         ignored = shutil.ignore_patterns(".venv", ".*_cache", "__pycache__")
         shutil.copytree(checkout, copy, symlinks=True, ignore=ignored)
+        (copy / ".venv").symlink_to(sys.prefix)  # for the scripts that tests run
         yield copy
 
 

@@ -124,7 +124,7 @@ def test_node_ps_without_a_name_suggests_task_ls_on_a_terminal(cluster):
     assert hint not in cluster.ok("node", "ps", "n1", terminal=True).err
 
 
-def test_the_image_commands_suggest_stack_deploy_diff_for_finding_newer_images(cli):
+def test_the_image_commands_suggest_compose_pull_for_finding_newer_images(cli):
     for line in ("image --help", "image ls --help", "image ls", "image newer"):
         done = cli(*line.split())
-        assert re.search(r"stack\s+deploy[^.]*--diff", done.out + done.err), line
+        assert re.search(r"compose\s+pull", done.out + done.err), line

@@ -29,7 +29,7 @@ COLUMNS: Final = (
 
 _ONLY_STORED: Final = (
     "this lists only what the cluster stores; swarmlet service ls shows the images that run\n"
-    "to find newer ones: swarmlet stack deploy --diff -c FILE STACK, or swarmlet compose pull"
+    "to find newer ones: swarmlet compose pull"
 )
 
 
@@ -67,7 +67,7 @@ def ls(app: App, wanted: FilterValues) -> None:
     """List the images of the cluster's store, with their nodes and the services that need them.
 
     For the images that services run: swarmlet service ls. To see whether there are newer ones:
-    swarmlet stack deploy --diff -c FILE STACK, or swarmlet compose pull.
+    swarmlet compose pull.
     """
     prefixes = tuple(wanted.get("name") or [""])
     images = [i for i in ask(app.client, LIST_IMAGES) if i.repository.startswith(prefixes)]

@@ -68,7 +68,7 @@ df: system df
 volume df: system df
 prune: system prune
 image prune -a: system prune
-login: stack deploy -c FILE --with-registry-auth | context create
+login: compose up -d --with-registry-auth | context create
 config use-context prod: context use
 cluster status: status
 secret update key: service update --secret-rm

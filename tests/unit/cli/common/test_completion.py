@@ -49,7 +49,7 @@ FREE = {
     "notify add url", "backup enable place",
     "setup destinations", "node add destinations", "upgrade machine",
     "import host", "forward ports", "run command", "compose exec command", "compose run command",
-    "compose port number", "as-docker command",
+    "compose port number", "as-docker command", "help words",
 }  # fmt: skip
 
 
