@@ -36,6 +36,7 @@ from swarmlet.model.api.images import MirrorQuery, MirrorReport, MissingCopies, 
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.images.store import ImageReference
 from swarmlet.model.json_types import Json
+from swarmlet.model.naming import IMAGE_ID
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import stack_of
 from swarmlet.rpc.nodes import for_each_node
@@ -158,6 +159,8 @@ async def _declared_volumes(call: ApiCall, name: str, query: LookupQuery) -> Dec
     stack = query.built_for
     stored = (tags.kept_image(view, name, stack) if stack else None) or view.images.resolve(name)
     images = call.backend.part(NodeImages)
+    # Else Docker Hub would be asked for a repository called sha256, with the ID as its tag.
+    is_id = bool(IMAGE_ID.fullmatch(name))
     reason = f"no answer within {_CONFIG_PATIENCE:g} s"
     with trio.move_on_after(_CONFIG_PATIENCE):
         try:
@@ -165,7 +168,7 @@ async def _declared_volumes(call: ApiCall, name: str, query: LookupQuery) -> Dec
             # As for a task: a copy under a mere tag may be outdated.
             if stored and (reference.digest or not stored.cached):
                 return DeclaredVolumes(volumes=await service.volumes_in_store(stored))
-            if not query.local:
+            if not (query.local or is_id):
                 return DeclaredVolumes(volumes=await service.volumes_in_registry(reference, login))
             reason = "no node has the image"
         except SwarmletError as exc:
@@ -174,7 +177,7 @@ async def _declared_volumes(call: ApiCall, name: str, query: LookupQuery) -> Dec
         return DeclaredVolumes(volumes=volumes)
     # A registry's image with the name of a pushed one would be a stranger's.
     is_pushed = stored is not None and not stored.cached
-    if query.pull and not is_pushed:
+    if query.pull and not (is_pushed or is_id):
         return await _volumes_after_pull(images, name, login)
     return DeclaredVolumes(volumes=None, reason=reason)
 

@@ -47,6 +47,7 @@ class EmptyEngine:
         ({"image": "db:1"}, None, "HTTP 429"),
         ({"image": "db:1", "pull": True}, ["/data"], ""),
         ({"image": "db:2", "pull": True}, None, "manifest unknown"),
+        ({"image": "sha256:" + "a" * 64, "pull": True}, None, "no node has the image"),
     ],
 )
 async def test_the_engine_pulls_an_image_whose_registry_refuses_the_manager(
