@@ -133,15 +133,6 @@ async def test_the_rows_of_a_tablespace_that_remains_are_kept_in_the_data_folder
     assert history.rows() == 3
 
 
-def test_a_tablespace_that_was_replayed_into_the_container_is_noticed(tmp_path):
-    (tmp_path / "pg_tblspc").mkdir()
-    (tmp_path / "pg_tblspc/16400").symlink_to("/var/lib/postgresql")
-    with pytest.raises(
-        FailedPrecondition, match="cannot keep the tablespace in /var/lib/postgresql"
-    ):
-        tablespaces.settle(DataFolder(tmp_path, "data"))
-
-
 async def test_a_log_with_large_segments_is_replayed(history):
     history.make(THREE_COMMITS, segment_size="64")
     assert await history.replay() == ""

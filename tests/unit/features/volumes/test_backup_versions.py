@@ -1,6 +1,7 @@
 """Which image replays a backup from before a major upgrade, and when its restore is refused."""
 
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from swarmlet.features.volumes.messages import (
     error_reply,
     require_success,
 )
+from swarmlet.features.volumes.node.postgres.moments import LogRestore
 from swarmlet.features.volumes.node.postgres.programs import ProgramEnd
 from swarmlet.features.volumes.node.postgres.versions import BackupVersions
 from swarmlet.features.volumes.node.restic import Backup
@@ -20,6 +22,7 @@ from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.model.volumes.requests import FetchVolumes, VolumeReply
 
 from tests.fakes.volumes import with_volumes
+from tests.fakes.wal import segment_name
 
 #: By image: its servers, the one in ``PATH`` first.
 SERVERS = {"old": ["15"], "new": ["18"], "upgrading": ["18", "15"], "odd": []}
@@ -85,6 +88,24 @@ async def test_a_backup_that_names_no_image_is_replayed_with_that_of_the_target(
     with pytest.raises(ImageNeeded, match=r"image of PostgreSQL 15.* --into"):
         await versions(backup()).reader(new)
     assert (await versions(backup(), opener="old").reader(new)).image == "old"
+
+
+async def test_a_restore_without_a_service_asks_for_the_image_that_has_written_the_backup():
+    repository = mock.AsyncMock(**{"backups.return_value": [RECORDED]})
+    restore = LogRestore(None, None, repository, replace(REQUEST, database=DatabaseAccess()))
+    with pytest.raises(ImageNeeded) as raised:
+        await restore.choose_image(RECORDED)
+    assert raised.value.image == "example.org/pg:15@sha256:1"
+
+
+async def test_without_an_image_a_backup_is_not_given_out_for_a_later_moment(tmp_path):
+    (tmp_path / "data/_data").mkdir(parents=True)
+    chosen = backup(segment=segment_name(1))
+    recovered = await LogRestore(None, None, None, REQUEST).bring_forward(chosen, [], tmp_path)
+    assert "commits since that backup are left out" in recovered.warnings[0]
+    request = replace(REQUEST, backup=replace(REQUEST.backup, until=1000))
+    with pytest.raises(RequestRefused, match="cannot be replayed without its image"):
+        await LogRestore(None, None, None, request).bring_forward(chosen, [], tmp_path)
 
 
 class TestTheLeader:

@@ -111,3 +111,10 @@ def test_only_ranges_whose_blocks_differ_are_cloned_again():
     source = [(0, 10, 100), (10, 12, 900), (12, 30, 112), (40, 50, 300)]
     clone = [(0, 20, 100), (20, 25, 120), (25, 45, 700)]
     assert list(clones.differences(iter(source), iter(clone), 48)) == [(10, 12), (25, 48)]
+
+
+def test_a_file_whose_extents_cannot_be_read_does_not_pass_for_one_without_data():
+    with os.fdopen(os.memfd_create("without extents"), "wb", buffering=0) as file:
+        file.write(b"data")
+        with pytest.raises(OSError, match="the extents of a file cannot be read"):
+            list(clones._extents(file.fileno()))

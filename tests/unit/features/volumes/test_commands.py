@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 import trio
 from swarmlet.errors import FailedPrecondition
+from swarmlet.features.volumes.messages import RequestRefused
 from swarmlet.features.volumes.node import commands, files, verification
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.records import BackupSpec
@@ -292,3 +293,15 @@ async def test_a_verification_may_stop_reading_a_pipe_when_it_has_its_answer(nod
 @usual_images
 async def test_a_verification_passes_if_its_last_command_does_and_mentions_an_earlier_failure(node):
     assert "a part before its last one has failed" in await node.verify("no_setup; true")
+
+
+async def test_a_service_without_a_health_check_or_a_command_does_not_pass_a_verification(node):
+    with pytest.raises(RequestRefused, match="the service has no health check"):
+        await node.verify("")
+
+
+async def test_a_verification_says_that_the_service_has_ended_and_not_that_its_command_fails(node):
+    state = {"Status": "exited", "ExitCode": 137, "OOMKilled": True}
+    node.engine.inspect = mock.AsyncMock(return_value={"Id": "c", "State": state})
+    with pytest.raises(FailedPrecondition, match="ended on it with status 137, out of memory"):
+        await verification.VerificationRunner(node.engine, None).check("c", "exit 1")

@@ -1,6 +1,7 @@
 """Real restic before an S3 server that refuses, fails, stalls, cuts answers and loses files."""
 
 import datetime as dt
+import errno
 import json
 import os
 import subprocess
@@ -11,7 +12,7 @@ import pytest
 import trio
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.volumes.messages import RepositoryDamaged
-from swarmlet.features.volumes.node import files, quiesce, restic, restic_output, s3
+from swarmlet.features.volumes.node import files, quiesce, restic, restic_output, s3, vacancy
 from swarmlet.features.volumes.node.commands import CommandOutcome
 from swarmlet.model.cron import NEVER
 from swarmlet.model.volumes.checks import SHARES
@@ -217,6 +218,57 @@ async def test_a_creation_that_broke_off_is_repeated_in_a_format_that_every_rest
     await repository.open(create=True)
     assert not orphan.exists()
     assert json.loads(await repository.run("cat", "config", "--no-lock"))["version"] == 1
+
+
+class TestAPlaceWithAKey:
+    """A key is deleted only if a complete listing shows that no backup needs it."""
+
+    @pytest.fixture
+    def store(self, tmp_path):
+        with serving(tmp_path / "store") as store:
+            self.key = store.folder / "bucket/app/keys" / ("a" * 64)
+            self.key.parent.mkdir(parents=True)
+            self.key.touch()
+            yield store
+
+    async def expect_refusal(self, place, reason, **more):
+        credentials = {"AWS_ACCESS_KEY_ID": "key", "AWS_SECRET_ACCESS_KEY": "secret", **more}
+        with pytest.raises(FailedPrecondition, match=f"no repository is created, .*{reason}"):
+            await vacancy.clear_for_new_repository(place, credentials)
+        assert self.key.exists()
+
+    @pytest.mark.parametrize(
+        "answer",
+        [
+            b"<html>Please log in</html>",
+            b"<ListBucketResult><IsTruncated>true</IsTruncated></ListBucketResult>",
+        ],
+        ids=["a proxy's page", "an empty first page"],
+    )
+    async def test_is_not_taken_for_empty_without_a_listing(self, store, monkeypatch, answer):
+        monkeypatch.setattr("tests.fakes.s3._listing", lambda *_: answer)
+        await self.expect_refusal(store.place("bucket/app"), "no complete list of files")
+
+    async def test_gets_no_second_key_if_the_first_cannot_be_deleted(self, store):
+        store.faults.append(Fault(REFUSES, "DELETE"))
+        await self.expect_refusal(store.place("bucket/app"), "status 403")
+
+    async def test_gets_no_request_with_a_mistyped_region(self, store):
+        place = store.place("bucket/app")
+        await self.expect_refusal(place, "region is no valid name", AWS_DEFAULT_REGION="eu west/1")
+        assert not store.requests
+
+    @pytest.mark.usefixtures("store")
+    async def test_keeps_it_if_the_folder_of_its_backups_cannot_be_read(self):
+        scandir = os.scandir
+
+        def failing(path):
+            if str(path).endswith("snapshots"):
+                raise OSError(errno.EIO, "Input/output error")
+            return scandir(path)
+
+        with mock.patch.object(os, "scandir", failing):
+            await self.expect_refusal(str(self.key.parents[1]), "Input/output error")
 
 
 def test_requests_are_signed_as_in_amazons_example():

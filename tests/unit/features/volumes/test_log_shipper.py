@@ -1,17 +1,19 @@
 """A database's log on its way into a real restic repository."""
 
 import shutil
+from functools import partial
+from unittest import mock
 
 import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node import expiry
+from swarmlet.features.volumes.node import expiry, files
 from swarmlet.features.volumes.node.postgres import log_repository, moments, shipper, spool
 from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.postgres.log_repository import LogRepository
-from swarmlet.features.volumes.node.restic import Repository
+from swarmlet.features.volumes.node.restic import Backup, Repository
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import log_pieces
 from swarmlet.model.volumes.databases import DatabaseAccess, DatabaseOrder, LogPlace
@@ -362,3 +364,62 @@ async def test_a_database_that_was_set_back_is_detected_even_within_the_last_sav
     (rig.log / segment_name(3)).write_bytes(segment(3, 7, text=b"another history"))
     await rig.shipper.ship_now()
     assert rig.shipper.has_gone_back
+
+
+async def test_a_piece_is_not_continued_across_segments_that_the_database_has_removed(tmp_path):
+    rig = Shipping(tmp_path)
+    rig.log.mkdir(parents=True)
+    rig.write(1, 2)
+    folder = DataFolder(rig.engine.folder(), "data")
+    fill = partial(spool.fill, folder, tmp_path / "spool")
+    earlier = await files.in_own_thread(partial(fill, [segment_name(1)], None, piece_of(0, 0)))
+    rig.write(4)
+    rig.remove(1, 2)
+    with pytest.raises(FailedPrecondition, match="has removed log that was not saved yet"):
+        await files.in_own_thread(partial(fill, [segment_name(2)], earlier, piece_of(0, 0)))
+
+
+def piece_of(first, last):
+    return log_pieces.LogPiece(
+        id=str(last),
+        series="",
+        first=segment_name(first),
+        last=segment_name(last),
+        at=last * SECOND,
+    )
+
+
+class TestABackupThatEndsInSegment1:
+    @pytest.fixture
+    def bring_forward(self, tmp_path, monkeypatch):
+        """Replays a saved log with these pieces. Neither restic nor PostgreSQL runs."""
+        (tmp_path / "work/data/_data").mkdir(parents=True)
+        tags = (("pgdata", "data"), ("segment", segment_name(1)))
+        backup = Backup("ab" * 32, 0, ("data",), None, database=tags)
+
+        async def bring_forward(*pieces, installs=True, shortfall=""):
+            saved = mock.AsyncMock(**{"pieces.return_value": list(pieces)})
+            monkeypatch.setattr(LogRepository, "below", mock.AsyncMock(return_value=saved))
+            monkeypatch.setattr(
+                moments.replay.Replay, "run", mock.AsyncMock(return_value=shortfall)
+            )
+            request = FetchVolumes(
+                names=("data",),
+                attempt=2,
+                backup=BackupSpec(repository=str(tmp_path / "backups")),
+                secret=SECRET,
+                installs=installs,
+                database=DatabaseAccess(image="sha256:1"),
+            )
+            log = moments.LogRestore(Shipping(tmp_path).storage, None, None, request)
+            return await log.bring_forward(backup, [], tmp_path / "work")
+
+        return bring_forward
+
+    async def test_is_not_restored_if_the_replay_ends_before_the_saved_log(self, bring_forward):
+        with pytest.raises(FailedPrecondition, match=r"it is damaged; .* use --backup abababab"):
+            await bring_forward(piece_of(1, 2), shortfall="it is damaged")
+
+    async def test_fails_a_verification_if_its_log_has_a_gap(self, bring_forward):
+        with pytest.raises(FailedPrecondition, match="the database's log has a gap after"):
+            await bring_forward(piece_of(1, 2), piece_of(4, 5), installs=False)

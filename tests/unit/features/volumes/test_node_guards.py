@@ -16,12 +16,17 @@ from swarmlet.agent.volumes.pause import ContainerPauser, PauseExpired
 from swarmlet.agent.volumes.stamps import read_stamp, write_stamp
 from swarmlet.engine.core.convert import TASK_LABEL
 from swarmlet.errors import FailedPrecondition, NotFound
+from swarmlet.features.volumes import messages
 from swarmlet.features.volumes.client import VolumeClient
 from swarmlet.features.volumes.messages import TRANSFER, TransferStep
-from swarmlet.features.volumes.node import expiry, files, quiesce, restic
+from swarmlet.features.volumes.node import expiry, files, quiesce, restic, trial_replays
+from swarmlet.features.volumes.node.postgres.shipper import LogShipper
 from swarmlet.features.volumes.node.stage import Stage
 from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.naming import REHEARSAL_LABEL
+from swarmlet.model.volumes import postgres_settings
 from swarmlet.model.volumes import requests as rpc
+from swarmlet.model.volumes.databases import DatabaseAccess, DatabaseOrder, LogPlace
 from swarmlet.model.volumes.records import BackupSpec
 from swarmlet.model.volumes.retention import Retention
 from swarmlet.rpc.channel import ConnectionLost
@@ -71,6 +76,7 @@ class Node:
     def __init__(self, root, nodes):
         self.engine = ContainerEngine(root / "node")
         self.server = server_of(self.engine, nodes)
+        self.call = partial(nodes.call, nodes.node_id)
         self.file, self.archive = self.engine.folder() / "file", root / "backup.tar"
         self.snapshots = self.engine.root / rpc.SNAPSHOTS / "data"
         self.attempts = count(10)
@@ -111,7 +117,7 @@ class Node:
 async def node(tmp_path, nursery, monkeypatch):
     monkeypatch.setattr(files, "flush", mock.AsyncMock())  # it would flush the whole machine
     monkeypatch.setattr(quiesce, "has_reflinks", lambda _: False)
-    node = Node(tmp_path, NodeNetwork(nursery, "a").add("a"))
+    node = Node(tmp_path, NodeNetwork(nursery, "m1").add("m1"))
     await node.engine.create_volume("data", {})
     node.file.write_text("precious")
     return node
@@ -374,6 +380,125 @@ async def test_a_transfer_step_that_waited_while_its_snapshot_was_completed_is_r
             await trio.testing.wait_all_tasks_blocked(0.02)
         may_finish.set()
     assert errors == {"flush": "", "seal": "", "token": "the target does not expect volume data"}
+
+
+# --- databases ------------------------------------------------------------------------------------
+
+
+async def test_a_failover_that_must_have_all_commits_installs_no_snapshot_without_a_log(node):
+    node.add_snapshots(5)
+    database = DatabaseAccess(path="data", must_be_complete=True)
+    with pytest.raises(FailedPrecondition, match="the copy of the database is missing"):
+        await node.handle(rpc.InstallVolumes, snapshot=5, labels={}, database=database)
+    assert node.file.read_text() == "precious"
+
+
+async def test_a_database_is_released_only_once_its_last_commits_are_saved(
+    node, nursery, monkeypatch
+):
+    is_saved = trio.Event()
+    monkeypatch.setattr(LogShipper, "run", mock.AsyncMock(side_effect=trio.sleep_forever))
+    monkeypatch.setattr(LogShipper, "ship_now", lambda _: is_saved.wait())
+    settings = node.file.with_name(postgres_settings.FILE)
+    settings.write_text(postgres_settings.with_settings("a = 1\n", (), keeps_log=True))
+    nursery.start_soon(node.server.run)
+    place = LogPlace(repository=str(node.archive), repository_id="", secret=b"", backup_id="a")
+    order = DatabaseOrder(
+        names=NAMES, attempt=1, service_id="db", path="data", saves_log=True, log_place=place
+    )
+    await node.call(messages.GUARD_DATABASE, messages.GuardDatabase(order))
+    release = messages.GuardDatabase(replace(order, attempt=2, is_over=True))
+    with pytest.raises(FailedPrecondition, match="last commits are still being saved"):
+        await node.call(messages.GUARD_DATABASE, release)
+    assert postgres_settings.has_kept_log(settings.read_text())
+    is_saved.set()
+    await node.call(messages.GUARD_DATABASE, release)
+    assert settings.read_text() == "a = 1\n"
+
+
+async def try_latest_backup(node):
+    backup = BackupSpec(repository=str(node.archive))
+    trial = rpc.FetchVolumes(
+        names=NAMES, attempt=99, backup=backup, secret=b"", installs=False, is_trial=True
+    )
+    await node.server.handle(messages.TryDatabase(trial, "data", task=None, payloads=None))
+
+
+async def test_a_trial_replay_of_a_backup_without_later_log_proves_nothing(node, monkeypatch):
+    monkeypatch.setattr(trial_replays, "RESERVE", 0)
+    await node.back_up()
+    with pytest.raises(messages.RequestRefused, match="no log is saved after the latest backup"):
+        await try_latest_backup(node)
+
+
+async def test_a_trial_replay_does_not_begin_without_room_for_a_second_database(node, monkeypatch):
+    await node.back_up()
+    node.file.write_bytes(os.urandom(100_000))
+    free = trial_replays.RESERVE + 50_000
+    monkeypatch.setattr(files, "free_space", mock.AsyncMock(return_value=free))
+    with pytest.raises(messages.RequestRefused, match="free, and it needs"):
+        await try_latest_backup(node)
+
+
+# --- copies for rehearsals ------------------------------------------------------------------------
+
+COPY = messages.CopyVolumes(
+    stamps={"data": 0}, max_pause=60, database=None, prefix="try-", labels={REHEARSAL_LABEL: "r1"}
+)
+
+
+async def test_a_rehearsal_without_room_for_a_copy_does_not_take_the_volume_itself(
+    node, monkeypatch
+):
+    monkeypatch.setattr(files, "RESERVE", 1 << 60)
+    reply = await node.call(messages.COPY_VOLUMES, COPY)
+    assert (node.file.read_text(), list(node.engine.labels)) == ("precious", ["data"])
+    assert "free and needs" in reply.error
+
+
+@pytest.mark.parametrize("labels", [{}, {REHEARSAL_LABEL: "another"}])
+async def test_a_rehearsal_does_not_replace_a_volume_that_has_the_name_of_its_copy(node, labels):
+    await node.engine.create_volume("try-data", labels)
+    put(other := node.engine.folder("try-data") / "file", "somebody's")
+    reply = await node.call(messages.COPY_VOLUMES, COPY)
+    assert (reply.error, other.read_text()) == (
+        "another volume has the name try-data",
+        "somebody's",
+    )
+
+
+async def test_a_copy_for_a_rehearsal_fails_if_its_volume_is_restored_meanwhile(
+    node, nursery, monkeypatch
+):
+    node.add_snapshots(5)
+
+    async def scan_during_restore(*_, **__):
+        nursery.start_soon(restore)
+        await trio.sleep_forever()
+
+    async def restore():
+        await node.install(5)
+        is_restored.set()
+
+    is_restored = trio.Event()
+    monkeypatch.setattr(files, "scan", scan_during_restore)
+    reply = await node.call(messages.COPY_VOLUMES, COPY)
+    await is_restored.wait()
+    assert "restored or removed while it was read" in reply.error
+    assert "try-data" not in node.engine.labels
+
+
+async def test_the_copies_of_a_rehearsal_stay_while_one_of_its_containers_runs(node):
+    await node.engine.create_volume("try-data", COPY.labels)
+    container = {"Id": "c", "State": "running"}
+    node.engine.containers = mock.AsyncMock(return_value=[container])
+    removal = messages.RemoveCopies("r1", COPY.prefix)
+    with pytest.raises(FailedPrecondition, match="a container of the rehearsal still runs"):
+        await node.call(messages.REMOVE_COPIES, removal)
+    assert list(node.engine.labels) == ["data", "try-data"]
+    container["State"] = "exited"
+    await node.call(messages.REMOVE_COPIES, removal)
+    assert list(node.engine.labels) == ["data"]
 
 
 # --- fencing tokens -------------------------------------------------------------------------------

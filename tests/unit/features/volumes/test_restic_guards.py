@@ -1,11 +1,17 @@
 """Backups delete only their own snapshots, and stop at restic's errors. restic is a fake."""
 
 import json
+from contextlib import nullcontext
+from functools import partial
 from unittest import mock
 
 import pytest
+import trio
 from swarmlet.errors import FailedPrecondition
-from swarmlet.features.volumes.node import damage, files, restic, restic_output
+from swarmlet.features.volumes.archive_stream import ReadFiles
+from swarmlet.features.volumes.messages import RepositoryDamaged
+from swarmlet.features.volumes.node import damage, downloads, files, restic, restic_output
+from swarmlet.features.volumes.node.reading import BackupReader
 from swarmlet.model.volumes import requests as rpc
 from swarmlet.model.volumes.records import BackupRecord, BackupSpec
 
@@ -212,3 +218,62 @@ async def test_a_backup_that_restic_could_not_read_is_not_reported_as_intact(
     findings = restic_output.findings("blob 7a74 not found in index")
     with pytest.raises(FailedPrecondition, match="a backup cannot be read"):
         await damage.Inspector(repository).damaged(["aaaaaaaa"], findings)
+
+
+def failure(errors):
+    return files.ProgramFailed(errors, 1, errors)
+
+
+UNINDEXED = "blob 7a74 not found in index"
+
+
+async def test_a_backup_that_the_store_refuses_to_give_out_is_not_reported_as_damaged(
+    program, repository
+):
+    program.errors["stats"] = [failure("Load(<data/7a74>, 0, 0) failed: Access Denied.")]
+    with pytest.raises(files.ProgramFailed, match="Access Denied"):
+        await damage.Inspector(repository).damaged(["a"], restic_output.findings(UNINDEXED))
+
+
+@pytest.mark.parametrize("found", [[], [UNINDEXED]], ids=["no damage", "damage elsewhere"])
+async def test_a_failed_read_of_a_whole_backup_keeps_its_own_error(
+    program, repository, tmp_path, found
+):
+    program.snapshots = {"a": "volume:data"}
+    program.errors["check"] = list(map(failure, found))
+    reader = BackupReader(repository, "data", partial(nullcontext, tmp_path))
+    backup = await reader.choose("", for_restore=True)
+    with pytest.raises(files.ProgramFailed, match="too many open files"):
+        async with reader.explaining(backup):
+            raise failure("too many open files")
+    assert "check" in program.commands
+
+
+async def test_a_manager_that_cannot_read_a_report_of_damage_gets_a_plain_error(
+    node, program, monkeypatch
+):
+    program.snapshots = {"a": "volume:data"}
+    program.errors = {command: [failure(UNINDEXED)] for command in ("check", "stats")}
+    restore = mock.AsyncMock(side_effect=failure(UNINDEXED))
+    monkeypatch.setattr(restic.Repository, "restore_path", restore)
+    backup = BackupSpec(repository=str(node.archive.with_name("restic")))
+    request = ReadFiles(name="data", backup=backup, secret=SECRET, path="file", contents=False)
+    stream = mock.AsyncMock(wait_closed=trio.sleep_forever)
+    with pytest.raises(RepositoryDamaged):
+        await downloads.send_files(node.server._storage, request, stream)
+    stream.send.assert_not_called()
+
+
+@pytest.mark.parametrize(
+    ("anew", "said"),
+    [("swarmlet volume backup data", "wrong password"), ("", "a password of the cluster")],
+    ids=["a user's", "the cluster's"],
+)
+async def test_a_refused_password_is_blamed_on_the_store_only_if_no_user_has_typed_it(
+    program, repository, tmp_path, anew, said
+):
+    (tmp_path / "restic/keys").mkdir(parents=True)
+    (tmp_path / "restic/keys" / ("a" * 64)).touch()
+    program.errors["cat"] = [failure("Fatal: wrong password or no key found")]
+    with pytest.raises(restic.WrongPassword, match=said):
+        await repository.open_known("repository", anew=anew)

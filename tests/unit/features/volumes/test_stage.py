@@ -1,5 +1,6 @@
 """The local copy that a backup reads in place of a volume."""
 
+import errno
 import os
 import shutil
 from functools import partial
@@ -146,3 +147,28 @@ async def test_a_staging_copy_equals_its_volume_after_random_changes(copy, seed)
         await update(copy)
         assert contents(copy.target) == contents(copy.source)
         assert mtimes(copy.target) == mtimes(copy.source)
+
+
+@pytest.mark.parametrize("call", ["lseek", "listxattr"])
+async def test_a_read_error_is_not_taken_for_a_hole_or_for_a_lack_of_attributes(copy, call):
+    with (
+        mock.patch.object(os, call, side_effect=OSError(errno.EIO, "Input/output error")),
+        pytest.raises(OSError, match="Input/output error"),
+    ):
+        await files.in_own_thread(copy.finish)
+
+
+async def test_a_file_that_is_swapped_after_its_listing_is_not_copied_in_its_place(copy, tmp_path):
+    put(tmp_path / "other", "two")
+    mknod = os.mknod
+
+    def swap_and_create(*arguments):
+        (tmp_path / "other").replace(copy.source / "file")
+        mknod(*arguments)
+
+    with (
+        mock.patch.object(os, "mknod", swap_and_create),
+        pytest.raises(FileNotFoundError, match="it was replaced"),
+    ):
+        await files.in_own_thread(copy.finish)
+    assert (copy.target / "file").read_text() == ""
