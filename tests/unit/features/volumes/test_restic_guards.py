@@ -235,6 +235,14 @@ async def test_a_backup_that_the_store_refuses_to_give_out_is_not_reported_as_da
         await damage.Inspector(repository).damaged(["a"], restic_output.findings(UNINDEXED))
 
 
+async def test_a_search_for_damage_that_finds_none_raises_the_error_of_the_failed_read(
+    repository, tmp_path
+):
+    work_folder = partial(nullcontext, tmp_path)
+    with pytest.raises(files.ProgramFailed, match="too many open files"):
+        await damage.find_damaged(repository, failure("too many open files"), ["a"], work_folder)
+
+
 @pytest.mark.parametrize("found", [[], [UNINDEXED]], ids=["no damage", "damage elsewhere"])
 async def test_a_failed_read_of_a_whole_backup_keeps_its_own_error(
     program, repository, tmp_path, found
