@@ -360,3 +360,14 @@ def start_held_export(shop):
 def fill_disk(monkeypatch):
     monkeypatch.setattr(VolumeQuiescer, "can_clone", AsyncMock(return_value=False))
     monkeypatch.setattr(capture, "_lack_of_room", AsyncMock(return_value="is full"))
+
+
+def test_a_service_whose_config_is_gone_is_not_exported_without_it(cluster, shop):
+    shop.deploy({"services": {"notes": {"image": "app:1"}}})
+    cluster.post("/configs/create", {"Name": "site", "Data": "eA=="})
+    shop.run("service update --config-add site shop_notes")
+    shop.run("service update --config-rm site shop_notes")
+    cluster.delete("/configs/site")
+    shop.run("service rollback --detach shop_notes")
+    with pytest.raises(AssertionError, match="config site of shop_notes is missing"):
+        cluster.get("/swarmlet/stacks/shop/export")
