@@ -95,6 +95,24 @@ def test_certificate_that_openssl_or_browsers_refuse_is_refused(options, reason)
         read_bundle(self_signed(*options))
 
 
+@needs("openssl")
+def test_a_certificate_that_is_signed_with_sha1_is_refused():
+    with pytest.raises(BundleError, match="signed with sha1"):
+        read_bundle(self_signed(*EC, "-sha1", "-addext", "subjectAltName=DNS:a.test"))
+
+
+def test_a_huge_key_is_refused_before_it_is_checked():
+    first, *body, last = KEY.splitlines(keepends=True)
+    with pytest.raises(BundleError, match="private key is too large"):
+        read_bundle(b"".join((first, *body * 100, last, LEAF)))
+
+
+def test_a_chain_that_is_too_large_to_store_is_refused():
+    issued = ROOT.issue_cert(*(f"{'a' * 50}{number}.test" for number in range(500)))
+    with pytest.raises(BundleError, match="more than 32 KiB"):
+        read_bundle(issued.private_key_and_cert_chain_pem.bytes())
+
+
 def test_wildcard_covers_one_label():
     bundle = read_bundle(KEY + LEAF)
     for host in ("shop.example.com", "a.apps.example.com", "*.apps.example.com"):

@@ -1,9 +1,11 @@
 """An archive changes a volume's files only while they are as it has placed them."""
 
+import errno
 import os
 import shutil
 import subprocess
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from swarmlet.agent.volumes import placing
@@ -131,6 +133,23 @@ def test_a_file_can_replace_a_folder_and_the_reverse_unless_the_folder_has_data(
     change(volume / "c/own")
     assert place(volume, {"a": {"x": "2"}, "b": "2", "c": "2"}) == ["c"]
     assert files_in(volume) == {"a": {"x": "2"}, "b": "2", "c": {"own": "data"}}
+
+
+def test_a_single_file_cannot_take_the_place_of_a_whole_volume(volume):
+    place(volume, {"a": "1"})
+    with pytest.raises(IsADirectoryError, match="needs a subpath"):
+        place(volume, "text")
+    assert files_in(volume) == {"a": "1"}
+
+
+def test_a_disk_error_at_the_removal_of_a_folder_is_not_taken_for_a_conflict(volume, monkeypatch):
+    place(volume, {"a": {"b": "1"}})
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "rmdir", mock.Mock(side_effect=OSError(errno.EIO, "the disk fails")))
+        with pytest.raises(OSError, match="the disk fails"):
+            place(volume, {"a": "2"})
+    assert not place(volume, {"a": "2"})
+    assert files_in(volume) == {"a": "2"}
 
 
 def test_a_program_that_chowns_its_folder_keeps_it_and_still_gets_new_versions(volume):

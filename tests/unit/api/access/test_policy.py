@@ -13,6 +13,8 @@ from swarmlet.control.volumes import operations
 from swarmlet.errors import NotAllowed
 from swarmlet.features.volumes.client import VolumeClient, VolumeSurvey
 from swarmlet.manager.core.assignments import build_assignment
+from swarmlet.model.access import viewer_socket
+from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import NodeState, NodeStatus
 from swarmlet.model.volumes.records import VolumeGroup
@@ -234,6 +236,24 @@ async def test_two_requests_at_once_cannot_both_take_the_rest_of_a_quota(shop, m
     reply = await shop.send("POST", "/services/create", shop_json(template=limits()))
     assert (reply.status, shop.web) == (403, None)
     assert "--cpus 2)" in reply.message
+
+
+async def test_a_deployers_update_that_another_has_overtaken_is_reported_as_a_conflict(
+    shop, monkeypatch
+):
+    await shop.write(shop_json(Mode=replicas(1)))
+    before_next_write(shop, monkeypatch, lambda: shop.write(shop_json(Mode=replicas(2))))
+    reply = await shop.send("POST", f"{WEB}/update?version=VERSION", shop_json(Mode=replicas(3)))
+    assert "out of sequence" in reply.message
+    assert shop.web.spec.replicas == 2
+
+
+async def test_a_task_with_a_viewers_socket_is_told_of_its_label_and_not_of_a_client(shop):
+    await shop.write(shop_json())
+    task = Caller(role=ClientRole.VIEWER, name="shop_web.1", address=viewer_socket.ADDRESS)
+    reply = await ask_as(shop.api, task, "DELETE", WEB)
+    assert (reply.status, viewer_socket.LABEL.name in reply.message) == (403, True)
+    assert shop.web is not None
 
 
 async def test_a_grant_withdrawn_during_a_request_is_not_used(shop, monkeypatch):

@@ -4,7 +4,7 @@ import pytest
 from swarmlet.control.access import grant_changes, quota, verdict
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.model.access import grants as kinds
-from swarmlet.model.access.grants import StackGrants
+from swarmlet.model.access.grants import MAX_GRANTS, StackGrants
 from swarmlet.model.objects import Service
 from swarmlet.state import formats
 from swarmlet.state.access import grants_of
@@ -177,6 +177,11 @@ def test_a_grant_covers_only_what_it_names(kind, granted, covered, not_covered):
 def test_a_malformed_or_unsafe_grant_is_refused(world, options):
     with pytest.raises(InvalidInput):
         grant(world.store, options)
+
+
+def test_a_request_with_too_many_grants_is_refused_before_they_are_read(world):
+    with pytest.raises(InvalidInput, match=f"at most {MAX_GRANTS} grants"):
+        grant(world.store, "--port 80 " * (MAX_GRANTS + 1))
 
 
 def test_a_new_quota_replaces_the_old_one_while_other_grants_accumulate(world):

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from swarmlet.control.images.store import image_users
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.rollback_target import default_target
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.model.objects import StoredImage
 from swarmlet.model.specs import Placement, Platform, PortConfig, UpdateConfig
 from swarmlet.state.commands import DeleteNetwork, DeleteSecret, PutImage, PutService
@@ -50,6 +50,20 @@ def test_the_default_rollback_target_is_the_last_earlier_version_that_succeeded(
     world.deploy(member("web", "bad"))
     world.deploy(member("web", "worse"))
     assert default_target(world.store, "shop") == 1
+
+
+def test_a_stack_whose_versions_have_all_failed_has_no_default_rollback_target(world):
+    world.deploy(member("web", "bad"))
+    world.deploy(member("web", "worse"))
+    with pytest.raises(FailedPrecondition, match="no earlier version that succeeded"):
+        default_target(world.store, "shop")
+
+
+def test_a_version_that_is_not_in_the_history_is_no_rollback_target(world):
+    world.deploy(member("web"))
+    rollback.require_version(world.store, "shop", 1)
+    with pytest.raises(NotFound, match="version 2 of stack shop is not in its history"):
+        rollback.require_version(world.store, "shop", 2)
 
 
 def test_after_an_automatic_rollback_the_default_target_is_the_restored_version(world):

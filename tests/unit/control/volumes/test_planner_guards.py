@@ -271,6 +271,36 @@ def test_a_restore_under_other_names_is_not_sent_to_a_node_of_an_older_version()
     assert "older release" in world.group().refusal.message
 
 
+def test_a_restore_to_a_moment_is_not_sent_to_a_node_that_would_leave_out_the_log():
+    world = deployed()
+    world.old_nodes = {"n1"}
+    restore = operation(Kind.RESTORE, "n1", request_id="r")
+    change_group(world, requested=replace(restore, backup=replace(restore.backup, until=START)))
+    assert runnable(world) == ()
+    assert "older release" in world.group().refusal.message
+
+
+def request_verification(world, service_id):
+    backup = BackupSpec(repository="/b", service_id=service_id)
+    verification = replace(operation(Kind.VERIFY, "", request_id="r"), backup=backup)
+    change_group(world, requested=verification)
+
+
+def test_a_verification_whose_service_was_removed_is_refused():
+    world = deployed()
+    request_verification(world, "gone")
+    assert runnable(world) == ()
+    assert "its service was removed" in world.group().refusal.message
+
+
+def test_a_verification_that_no_node_can_run_is_refused():
+    world = deployed()
+    world.old_nodes = {"n1", "n2", "n3"}
+    request_verification(world, "web")
+    assert runnable(world) == ()
+    assert "no node can run one more task" in world.group().refusal.message
+
+
 def test_a_move_whose_install_fails_leaves_the_service_on_the_old_primary():
     world = deployed()
     world.failing = {Phase.INSTALL}

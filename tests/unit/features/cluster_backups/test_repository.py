@@ -7,6 +7,7 @@ import pytest
 import trio
 from swarmlet.errors import FailedPrecondition
 from swarmlet.features.cluster_backups.repository import ClusterRepository
+from swarmlet.features.volumes.node import files
 from swarmlet.model.cluster_backups import layout
 from swarmlet.runtime import clock
 from swarmlet.runtime.polling import poll_until
@@ -47,6 +48,21 @@ async def test_a_saved_cluster_state_is_read_back_with_its_manifest_and_its_imag
     (tmp_path / "out").mkdir()
     await repository.restore_image(image, tmp_path / "out", skip=["sha256:a"])
     assert {p.name: p.read_text() for p in (tmp_path / "out").iterdir()} == {"sha256:b": "sha256:b"}
+
+
+async def test_a_state_that_is_not_read_back_as_it_was_saved_does_not_become_the_latest(
+    repository, monkeypatch
+):
+    run = files.run
+
+    async def cut_short(*argv, **options):
+        output = await run(*argv, **options)
+        return output[:-1] if argv[1] == "dump" else output
+
+    monkeypatch.setattr(files, "run", cut_short)
+    with pytest.raises(FailedPrecondition, match="returns another state"):
+        await save(repository, b"state")
+    assert not await repository.states()
 
 
 async def test_an_image_that_lacks_a_blob_is_not_saved(repository, tmp_path):

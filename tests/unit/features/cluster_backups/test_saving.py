@@ -15,6 +15,7 @@ from swarmlet.control.cluster_backups import health, timing
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound
 from swarmlet.features.cluster_backups.leader import StateSaver
 from swarmlet.features.cluster_backups.node import BackupPlace, EnableBackups
+from swarmlet.features.cluster_backups.repository import WrongBackupPassword
 from swarmlet.features.images.node import NodeImages
 from swarmlet.features.volumes.messages import VOLUME, error_reply
 from swarmlet.features.volumes.node import files
@@ -202,6 +203,14 @@ async def test_a_check_reports_the_lost_admin_key_of_the_volumes_and_enable_adds
     assert problem.reason.endswith(f"run swarmlet backup enable {cluster.place}")
     await cluster.enable(b"")
     assert await Repository(location, SECRET, cluster.root).open(create=False)
+
+
+async def test_backups_stay_off_if_the_repository_of_volumes_has_another_password(cluster):
+    create_repository(Path(cluster.place, "volumes"), "of somebody else")
+    with pytest.raises(WrongBackupPassword):
+        await cluster.enable()
+    assert cluster.view.cluster_backups is None
+    assert len(list(await trio.Path(cluster.place, "volumes/keys").iterdir())) == 1
 
 
 async def test_a_refused_enable_changes_nothing_and_retries_generate_the_same_password(cluster):

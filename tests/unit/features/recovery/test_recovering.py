@@ -211,6 +211,37 @@ async def test_a_stop_during_a_recovery_lasts_and_no_backup_is_made(api, backend
     assert "saves no state" in reply.json["message"]
 
 
+async def test_no_backup_is_checked_during_a_recovery(api, backend, place):
+    await place.save()
+    backend.store = store = await begin(api, backend, place.body())
+    index = store.index
+    reply = await ask(api, "POST", "/swarmlet/cluster-backups/check", {})
+    assert ("is being restored" in reply.message, store.index) == (True, index)
+
+
+async def test_a_rehearsal_neither_writes_to_nor_checks_the_real_clusters_backups(
+    api, backend, place
+):
+    await place.save()
+    backend.store = store = await begin(api, backend, place.body(Rehearsal=True))
+    store.cluster = replace(store.cluster, is_rehearsal=backend.restored.rehearsal)
+    index = store.index
+    for verb, body, message in (
+        ("now", None, "saves no backups"),
+        ("enable", {"Place": str(place.folder)}, "saves no backups"),
+        ("check", {}, "checks no backups"),
+    ):
+        reply = await ask(api, "POST", f"/swarmlet/cluster-backups/{verb}", body)
+        assert (message in reply.message, store.index) == (True, index), reply.message
+
+
+async def test_a_cluster_that_was_not_restored_loads_no_data(api, backend):
+    assert (await ask(api, "POST", "/swarm/init", {})).status == 200
+    reply = await ask(api, "POST", "/swarmlet/recovery/load")
+    assert (reply.status, backend.store.recovery) == (404, None)
+    assert "not made by setup --restore" in reply.message
+
+
 class Recovering:
     """The leader of a cluster that was restored from a place, and whose machines have joined."""
 

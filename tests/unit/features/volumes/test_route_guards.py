@@ -11,21 +11,24 @@ from swarmlet.api.backend import LocalState
 from swarmlet.cli.system.doctor import ALIVE_WITHIN
 from swarmlet.control.volumes import operations
 from swarmlet.engine.http import EngineHttpClient
-from swarmlet.errors import FailedPrecondition
+from swarmlet.errors import FailedPrecondition, Unavailable
 from swarmlet.features.volumes.client import VolumeClient
+from swarmlet.features.volumes.locator import LOCATE, VolumeLocator
 from swarmlet.features.volumes.node.server import VolumeServer
 from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.api.scripts import BEGIN_SCRIPT
+from swarmlet.model.api.volume_operations import EXPORT
 from swarmlet.model.objects import NodeState
 from swarmlet.model.specs import Availability, Role
-from swarmlet.model.volumes.records import OperationKind, StaleData, VolumeGroup
-from swarmlet.model.volumes.requests import ASIDE_LABEL, RESTORED_LABEL
+from swarmlet.model.volumes.records import NO_DATA, OperationKind, StaleData, VolumeGroup
+from swarmlet.model.volumes.requests import ASIDE_LABEL, RESTORED_LABEL, ListVolumes
 from swarmlet.rpc.channel import ConnectionLost
 
 from tests.fakes.engine import VERSION
-from tests.fakes.nodes import NodeNetwork
+from tests.fakes.nodes import NodeNetwork, feature_context
 from tests.fakes.volumes import with_volumes
 from tests.fakes.world import a_secret
-from tests.unit.api.http_client import ask
+from tests.unit.api.http_client import ask, connected
 from tests.unit.control.volumes.cluster import change_group, deployed
 from tests.unit.features.volumes.test_server import FolderEngine, server_of
 
@@ -280,6 +283,17 @@ async def test_docker_volume_rm_is_refused_for_a_volume_of_the_cluster(api, back
     assert not any(visit.method == "DELETE" for visit in engine.visits)
 
 
+async def test_a_script_that_removes_a_volume_of_the_cluster_is_told_how_to_restore_it(
+    api, backend, engine
+):
+    backend.parts[VolumeServer] = SimpleNamespace(protected={"data"})
+    async with connected(api.http) as client:
+        assert (await client.ask("GET", BEGIN_SCRIPT.target())).status == 200
+        reply = await client.ask("DELETE", "/volumes/data")
+    assert "swarmlet volume restore --upload BACKUP data" in reply.message
+    assert not any(visit.method == "DELETE" for visit in engine.visits)
+
+
 @pytest.mark.parametrize(
     ("version", "engine_version"), [("1.41", "1.41"), ("1.47", "1.41"), ("1.47", "1.47")]
 )
@@ -508,3 +522,71 @@ async def test_a_request_with_a_mistyped_backup_location_is_refused_with_the_rig
     reply = await cluster.post(f"data/{verb}", Repository=place, Secret="key")
     assert (reply.status, right in reply.json["message"]) == (400, True)
     assert cluster.world.store.volumes.get("data").requested is None
+
+
+@pytest.mark.parametrize(
+    ("body", "message"),
+    [
+        ({"Repository": "old", "Until": 1}, "has no earlier moments"),
+        ({"Repository": "old", "Backup": "abcdef12"}, "has no backup abcdef12"),
+        ({"Repository": NO_DATA, "Name": "beside"}, "only empties the volume"),
+        ({"Repository": NO_DATA, "Backup": "abcdef12"}, "only empties the volume"),
+        ({"Repository": NO_DATA, "Until": 1}, "only empties the volume"),
+        ({"Repository": "/b.tar", "Until": 1}, "needs a repository"),
+        ({"Repository": "/b", "Secret": "key", "Backup": "abcdef12", "Until": 1}, "picks its"),
+    ],
+)
+async def test_a_restore_does_not_ignore_an_option_that_its_source_cannot_follow(
+    cluster, body, message
+):
+    cluster.world.secrets(a_secret(data=b"RESTIC_PASSWORD=x"))
+    await cluster.create("old", "n1")
+    assert message in (await cluster.post("data/restore", **body)).message
+    assert cluster.world.group().requested is None
+
+
+async def test_a_backup_is_not_verified_without_a_service_that_could_run_on_it(cluster):
+    await cluster.create("logs", "n2")
+    reply = await cluster.post("logs/verify", Repository="/b.tar")
+    assert "no service with settings for volumes mounts" in reply.message
+    assert cluster.world.group("logs") is None
+
+
+async def export(cluster, name, query=""):
+    return await ask(cluster.api, "GET", EXPORT.target(name=name) + query)
+
+
+async def test_a_volume_that_several_nodes_have_is_not_reported_as_missing_by_an_export(cluster):
+    cluster.world.ok(operations.write(VolumeGroup(names=("logs",), candidates=("n2", "n3"))))
+    assert "is not on one node" in (await export(cluster, "logs")).message
+
+
+@pytest.mark.parametrize(
+    ("together", "message"),
+    [
+        ("logs", "with the one in the path"),
+        ("data,", "with the one in the path"),
+        ("data,logs", "logs is not kept together with data"),
+    ],
+)
+async def test_an_export_of_several_volumes_needs_them_all_on_the_node_of_the_first(
+    cluster, together, message
+):
+    await cluster.create("logs", "n2")
+    assert message in (await export(cluster, "data", f"?together={together}")).message
+
+
+async def test_a_node_that_is_down_is_reported_as_such_and_not_as_an_older_release(cluster):
+    client = VolumeClient(cluster.network.nodes["m1"])
+    cluster.lose("n1")
+    with pytest.raises(Unavailable, match=r"^the node is down$"):
+        await client.call("n1", ListVolumes())
+    with pytest.raises(Unavailable, match=r"^the node is down$"):
+        await client.list_on("n1")
+
+
+async def test_a_node_that_is_no_manager_does_not_say_where_a_volume_is(cluster):
+    nodes = cluster.network.nodes
+    VolumeLocator(feature_context(nodes=nodes["n2"], manager=lambda: None))
+    with pytest.raises(Unavailable, match="not a manager"):
+        await nodes["n1"].call("n2", LOCATE, "data")
