@@ -227,9 +227,9 @@ async def test_a_rehearsal_neither_writes_to_nor_checks_the_real_clusters_backup
     store.cluster = replace(store.cluster, is_rehearsal=backend.restored.rehearsal)
     index = store.index
     for verb, body, message in (
-        ("now", None, "saves no backups"),
-        ("enable", {"Place": str(place.folder)}, "saves no backups"),
-        ("check", {}, "checks no backups"),
+        ("now", None, "a rehearsal, which saves no backups"),
+        ("enable", {"Place": str(place.folder)}, "a rehearsal, which saves no backups"),
+        ("check", {}, "a rehearsal, which checks no backups"),
     ):
         reply = await ask(api, "POST", f"/swarmlet/cluster-backups/{verb}", body)
         assert (message in reply.message, store.index) == (True, index), reply.message
