@@ -81,7 +81,7 @@ def test_a_plan_whose_uploaded_config_is_gone_is_a_conflict_and_changes_nothing(
     shop.cluster.delete(f"/configs/{ident}")
     config = {"ConfigID": ident, "ConfigName": "site", "File": {"Name": "/site"}}
     plan = {"Kind": "deployment", "Steps": [creation("shop_web", Configs=[config])]}
-    refused(shop, f"{PLANS}/new", plan, "out of sequence")
+    refused(shop, f"{PLANS}/new", plan, "409.*has come first")
 
 
 @pytest.mark.parametrize("ident", ["Upper", "a" * 65])
