@@ -89,6 +89,7 @@ BENCHES = (
     ),  # it makes hosts on each file system
     Bench("recovery", _late("recovery", "measure"), 3, "namespace"),
     Bench("rehearsal", _late("rehearsal", "measure"), 3, "namespace"),
+    Bench("return-point", _late("return_point", "measure"), 3, "namespace"),
     Bench("backup-checks", _late("backup_checks", "measure"), 1, "nothing"),
     Bench("log-cost", _late("log_cost", "measure"), 1, "nothing"),
     Bench("way-in", _late("way_in", "measure"), 3, "namespace"),

@@ -57,7 +57,7 @@ def measure(trials: int, rows: int = ROWS) -> list[Figure]:
     ]
 
 
-def _project(version: int) -> str:
+def project(version: int) -> str:
     local = {"pull_policy": "never", "init": True, "labels": {"version": str(version)}}
     db = {
         "image": postgres.IMAGE,
@@ -91,7 +91,7 @@ def _measure(hosts: Cluster, folder: Path, trials: int, rows: int) -> list[tuple
         hosts.swarmlet("m1", "compose", "-f", str(file), *words)
 
     postgres.import_image(hosts, folder)
-    file.write_text(_project(0))
+    file.write_text(project(0))
     compose("up", "--wait")
     [container] = hosts.containers("shop_db")
     engine = f"unix://{hosts.playground.layout.host('m1').engine_socket}"
@@ -111,14 +111,14 @@ def _measure(hosts: Cluster, folder: Path, trials: int, rows: int) -> list[tuple
 
     times = []
     for version in range(1, trials + 1):
-        file.write_text(_project(version))
-        rehearsal = _seconds(lambda: compose("up", "--rehearse"))
-        times.append((rehearsal, _seconds(copy), _seconds(lambda: compose("up", "--wait"))))
+        file.write_text(project(version))
+        rehearsal = seconds_of(lambda: compose("up", "--rehearse"))
+        times.append((rehearsal, seconds_of(copy), seconds_of(lambda: compose("up", "--wait"))))
         shutil.rmtree(folder / "copy")
     return list(zip(*times, strict=True))
 
 
-def _seconds(work: Callable[[], None]) -> float:
+def seconds_of(work: Callable[[], None]) -> float:
     started = time.monotonic()
     work()
     return time.monotonic() - started

@@ -13,6 +13,7 @@ from swarmlet.features.releases.leader import ReleaseMonitor
 from swarmlet.features.schedules.leader import JobLogCollector
 from swarmlet.features.stacks.cleaner import StackCleaner
 from swarmlet.features.stacks.leader import deployment_loop, plan_loop
+from swarmlet.features.stacks.points.leader import PointLeader
 from swarmlet.features.stacks.puller import PlanPuller
 from swarmlet.features.stacks.rehearsals.leader import RehearsalLeader
 from swarmlet.features.volumes.database_leader import DatabaseController
@@ -40,6 +41,7 @@ def build_tasks(leader: LeaderContext, node: FeatureContext) -> list[LeaderTask]
         puller,
         StackCleaner(leader, node),
         RehearsalLeader(leader, node),
+        PointLeader(leader, node),
         VolumeController(leader, node, saver.permit_backup, databases.heard_logs),
         databases,
     ]

@@ -124,4 +124,5 @@ SAVED_LOG_TIMES: Final = Capability("0.7", "cannot store up to when a database's
 KEPT_CONTAINERS: Final = Capability("0.7", "gives each task a new container and host name")
 LARGE_PLANS: Final = Capability("0.7", "cannot store a plan of this size")
 LASTING_ONE_OFFS: Final = Capability("0.7", "cannot detach a one-off, or give it ports")
+RETURN_POINTS: Final = Capability("0.7", "cannot return the data of a stack")
 STACK_REHEARSALS: Final = Capability("0.7", "cannot rehearse a deployment")

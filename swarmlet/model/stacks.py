@@ -8,6 +8,7 @@ import msgspec
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Author
 from swarmlet.model.origins import Origin
+from swarmlet.model.return_points import DataReturn
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.runtime.clock import SECOND, Instant
 
@@ -72,9 +73,18 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_defau
     origin: Origin | None = None
     #: By service, also for those that an earlier version has deployed. Since format 10.
     service_origins: dict[str, Origin] = {}
+    #: Of a rollback that returns volumes too. Since format 11.
+    data: DataReturn | None = None
+
+    @property
+    def point_id(self) -> str:
+        """The ID of the point from before it. A client may use its own ID for a new stack."""
+        return f"{self.id}-{self.started_at:x}"
 
     @property
     def has_changes(self) -> bool:
+        if self.data is not None:
+            return True
         return any(change.before != change.after for change in self.changes.values())
 
     @property

@@ -42,6 +42,7 @@ from swarmlet.model.objects import (
 from swarmlet.model.origins import Origin
 from swarmlet.model.outcomes import VersionOutcome
 from swarmlet.model.recovery import Recovery
+from swarmlet.model.return_points import DataReturn, ReturnPoint
 from swarmlet.model.schedules.runs import JobRun, ScheduleCursor
 from swarmlet.model.specs import Resources, Role
 from swarmlet.model.stack_plans import Plan, PlanFailure, PlanPart, PlanState, TakenStep
@@ -707,6 +708,29 @@ class PutRehearsal(Command, frozen=True, kw_only=True):
     """
 
     rehearsal: Rehearsal
+
+
+class PutReturnPoint(Command, frozen=True, kw_only=True):
+    """Store a point, if the stored one has its ``version``. Since format 11.
+
+    A dropped one without nodes is deleted.
+    """
+
+    point: ReturnPoint
+
+
+class AdvanceReturn(Command, frozen=True, kw_only=True):
+    """Record the next phase of a running rollback's data, together with its volumes' records.
+
+    Since format 11. As one command, it lets either all volumes be replaced, or none. ``expect`` is
+    the version of the rollback.
+    """
+
+    stack: str
+    id: str
+    expect: int
+    data: DataReturn
+    groups: ReplaceVolumeGroups | None = None
 
 
 class EndPlan(Command, frozen=True, kw_only=True):

@@ -121,6 +121,7 @@ V0_6: Final = FORMATS["0.6"]
 #: A node says how much memory it keeps for itself, and a new service cannot reserve that.
 #: A node says how much memory its tasks use, and how much they can use.
 #: A deployment may be rehearsed on a copy of its stack, whose names nobody claims.
+#: A deployment may leave a point to return to, and a rollback may bring volumes back to it.
 V0_7: Final = FORMATS["0.7"]
 #: The newest format that this version reads.
 NEWEST: Final = NEWEST_FORMAT
@@ -135,7 +136,8 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     Cluster: {"volume_policy": V0_5, "is_rehearsal": V0_5},
     ClusterProblem: dict.fromkeys(("severity", "headline", "advice"), V0_4),
     Deployment: {"failed_service": V0_5, "plain_message": V0_5}
-    | dict.fromkeys(("origin", "service_origins"), V0_6),
+    | dict.fromkeys(("origin", "service_origins"), V0_6)
+    | {"data": V0_7},
     IssuedCertificate: {"is_copy": V0_5},
     JobStatus: {"is_stopped": V0_3},
     Revision: {"replicas": V0_2}
@@ -207,7 +209,7 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     },
     VolumeGap: {"offered_node": V0_6},
     volumes.BackupSpec: {"retention": V0_3, "sources": V0_3, "is_new": V0_3, "discards": V0_5}
-    | {"until": V0_6},
+    | {"until": V0_6, "point": V0_7},
     volumes.BackupRecord: {"data_at": V0_5, "names": V0_6, "kept": V0_6, "rank": V0_6}
     | {"unpaused": V0_7},
     volumes.VolumeSource: {"unpaused": V0_7},

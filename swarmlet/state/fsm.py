@@ -66,7 +66,14 @@ from swarmlet.state import (
 from swarmlet.state.attachments import allocate_attachments
 from swarmlet.state.commands import STALE, Batch, NewTask, Outcome, Refusal, TaskChange
 from swarmlet.state.https import certificates, routes
-from swarmlet.state.stacks import deployments, plan_commands, rehearsals, removed_services, standing
+from swarmlet.state.stacks import (
+    deployments,
+    plan_commands,
+    rehearsals,
+    removed_services,
+    return_points,
+    standing,
+)
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import APPLY_FUNCTIONS, Store, applies
 from swarmlet.state.tables import NamedTable
@@ -88,6 +95,7 @@ FEATURES: Final = (
     recovery,
     rehearsals,
     repositories,
+    return_points,
     schedules,
     deployments,
     volumes,

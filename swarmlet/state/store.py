@@ -41,6 +41,7 @@ from swarmlet.model.objects import (
 )
 from swarmlet.model.outcomes import VersionOutcome
 from swarmlet.model.recovery import Recovery
+from swarmlet.model.return_points import ReturnPoint
 from swarmlet.model.schedules.labels import CRONJOB_ENABLE, is_cronjob_tool
 from swarmlet.model.schedules.runs import ScheduleStatus
 from swarmlet.model.sidecars import main_name
@@ -209,6 +210,8 @@ class StoreView:
         self.removed_services = KeyedTable(RemovedService, since=formats.V0_7, watched=False)
         #: The rehearsals of deployments, by their IDs.
         self.rehearsals = KeyedTable(Rehearsal, since=formats.V0_7)
+        #: The points to which the data of stacks can return, by their IDs.
+        self.return_points = KeyedTable(ReturnPoint, since=formats.V0_7)
 
         self.tables: Final[list[Table]] = []
         for name, table in vars(self).items():

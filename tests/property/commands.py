@@ -45,6 +45,7 @@ from swarmlet.model.outcomes import OutcomeState, VersionOutcome
 from swarmlet.model.pressure import Supply
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.recovery import Recovery
+from swarmlet.model.return_points import DataReturn, PointState, ReturnPhase, ReturnPoint
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleCursor
 from swarmlet.model.specs import (
     Availability,
@@ -77,6 +78,7 @@ from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
     AddPlanPart,
     AddReceiver,
+    AdvanceReturn,
     AnnotateTasks,
     AnyCommand,
     AttachContainer,
@@ -121,6 +123,7 @@ from swarmlet.state.commands import (
     PutRecovery,
     PutRehearsal,
     PutRepositoryCheck,
+    PutReturnPoint,
     PutSecret,
     PutService,
     PutSilence,
@@ -548,6 +551,28 @@ commands: st.SearchStrategy[AnyCommand] = st.one_of(
             NoteClusterBackup,
             repository_id=st.sampled_from("ab"),
             progress=st.builds(BackupProgress, answered=expects, kept=_some(_backup_ids)),
+        ),
+        st.builds(
+            PutReturnPoint,
+            point=st.builds(
+                ReturnPoint,
+                id=_deployment_ids,
+                stack=_stacks,
+                version=expects,
+                state=st.sampled_from(PointState),
+            ),
+        ),
+        st.builds(
+            AdvanceReturn,
+            stack=_stacks,
+            id=_deployment_ids,
+            expect=expects,
+            data=st.builds(
+                DataReturn,
+                point=_deployment_ids,
+                volumes=st.just(()),
+                phase=st.sampled_from(ReturnPhase),
+            ),
         ),
         st.builds(
             PutRehearsal,

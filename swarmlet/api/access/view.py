@@ -172,6 +172,7 @@ class ScopedView(StoreView):
                 if self._caller.sees_stack(row.stack)
                 else None
             ),
+            "return_points": lambda _, row: row if self._caller.sees_stack(row.stack) else None,
             "held_for_jobs": self._row_of_service,
             "outcomes": self._row_of_service,
             "removed_services": lambda _, row: row if self._caller.sees_stack(row.stack) else None,

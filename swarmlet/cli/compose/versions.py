@@ -21,12 +21,18 @@ def history(app: App, diff: str | None) -> None:
     show_history(app, project_name(app), diff)
 
 
-@click.command(epilog=example("swarmlet compose rollback", "swarmlet compose rollback --to 12"))
+@click.command(
+    epilog=example(
+        "swarmlet compose rollback",
+        "swarmlet compose rollback --to 12",
+        "swarmlet compose rollback --with-data",
+    )
+)
 @rollback_options
 @pass_app
 def rollback(app: App, /, to: int | None, timeout: str, **how: Unpack[RollbackOptions]) -> None:
     """Return the project to an earlier version, with its images, variables and files.
 
-    The data in volumes and the work of jobs are not undone.
+    Without --with-data, the data in volumes and the work of jobs are not undone.
     """
     roll_back(app, project_name(app), to, timeout, how)

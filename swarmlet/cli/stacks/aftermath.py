@@ -51,11 +51,21 @@ class Aftermath:
                 self._explain_leftovers(error, record)
             elif record.atomic:
                 add_outcome(error, "nothing was taken back", self._history_advice)
+            if has_failed:
+                self._name_point(error, record)
         except SwarmletError:
             add_outcome(error, f"the state of {self._stack} is not known", self._history_advice)
 
     def _command(self, words: str) -> str:
         return stack_command(self._stack, self._specs, words)
+
+    def _name_point(self, error: SwarmletError, failed: DeploymentProgress) -> None:
+        point = failed.point
+        # A plan that was refused at its point has changed nothing.
+        if point and point.is_taken and point.volumes and isinstance(error, DidNotConverge):
+            target = failed.proven_before or failed.version - 1
+            command = self._command(f"rollback --with-data --to {target}")
+            add_outcome(error, error.outcome, f"to return the data too: {command}")
 
     @property
     def _history_advice(self) -> str:

@@ -25,6 +25,7 @@ from swarmlet.cli.stacks.config import LoadedStack, StackInputs, load_stack
 from swarmlet.cli.stacks.deploy_options import DeployOptions
 from swarmlet.cli.stacks.handover import Handover, PlanTooLarge
 from swarmlet.cli.stacks.origins import announce, note_unread_dotenv
+from swarmlet.cli.stacks.points import describe_point
 from swarmlet.cli.stacks.ports import describe_published_ports
 from swarmlet.cli.stacks.preparation import Preparation
 from swarmlet.cli.stacks.turn import Turn, describe, read_turns
@@ -32,7 +33,7 @@ from swarmlet.cli.stacks.wanted import PreparedStack, describe_migrations, previ
 from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import EditableService
-from swarmlet.model.api.wanted_stacks import ServiceEffect, StackPlan, Treatment
+from swarmlet.model.api.wanted_stacks import PlanPreview, ServiceEffect, StackPlan, Treatment
 from swarmlet.model.stack_plans import Goal, PlanKind
 
 REPLACE: Final = click.option(
@@ -236,7 +237,8 @@ def _print_plan(
         app.out(f"service {name}  would be removed")
     if turn is None:
         return
-    for line in describe_migrations(plan):
+    point = plan.point if isinstance(plan, PlanPreview) else None
+    for line in (*describe_migrations(plan), *describe_point(point)):
         app.note(line)
     if turn.ahead:
         app.warn(f"{describe(turn.ahead[0])} has not ended, and may change this plan")

@@ -11,6 +11,7 @@ from swarmlet.cli.common.history import HistoryView, author_columns, describe_or
 from swarmlet.cli.common.options import FORMAT, STACK
 from swarmlet.cli.common.table import Column, TableRow
 from swarmlet.cli.errors import UnsupportedCommand
+from swarmlet.cli.stacks.points import describe_point
 from swarmlet.client.api import RemoteError, if_route_is_unknown, is_unsupported
 from swarmlet.client.typed import ask_for_json, decode, find
 from swarmlet.display.changes import (
@@ -82,6 +83,12 @@ def show_history(app: App, stack: str | None, diff: str | None) -> None:
     stack, count = view.show(app, stack, diff)
     if not count:
         app.note(f"the history of {stack} begins with its next deployment")
+    elif diff is None and app.style != "json":
+        for entry in read_history(app, stack):
+            if entry.point and entry.point.is_taken:
+                subject = f"point from before version {entry.version}"
+                for line in describe_point(entry.point, subject):
+                    app.note(line)
 
 
 def _fetch(app: App, stack: str) -> list[Json]:
@@ -129,6 +136,8 @@ def _print_details(app: App, entry: HistoryEntry) -> None:
     app.out(f"{', '.join(filter(None, heading))}: {deployment_result(entry)}")
     if entry.message:
         app.out(f"  {entry.message}")
+    for line in (*describe_point(entry.point), *entry.returned_data):
+        app.out(f"  {line}")
     inputs = entry.origin or Origin()
     if inputs.files:
         app.out(f"  from {_describe_files(inputs)}")

@@ -6,15 +6,16 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.diff import show_fields
-from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT, F
+from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT, YES, F
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.services import advised_command
 from swarmlet.cli.common.times import parse_timeout
-from swarmlet.cli.errors import DidNotConverge, NoSuchObject
+from swarmlet.cli.errors import DidNotConverge, NoSuchObject, UnsupportedCommand
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.stacks import withdrawn
 from swarmlet.cli.stacks.failed_log import print_failed_log
 from swarmlet.cli.stacks.history import no_history
+from swarmlet.cli.stacks.points import describe_loss
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import ask, find
 from swarmlet.display.changes import OPEN_STATES, summarize_fields
@@ -33,8 +34,9 @@ from swarmlet.model.api.stacks import (
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.https.routes import PREFIX as ROUTE_PREFIX
 from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.runtime.clock import format_time
 
-LIMITS: Final = "data and finished jobs are never rolled back"
+LIMITS: Final = "data and finished jobs are not rolled back"
 
 #: What happens to a service, for each action of a plan.
 _ACTIONS: Final[dict[str, str]] = {
@@ -51,6 +53,12 @@ _OPTIONS: Final = (
         metavar="VERSION",
         help="Version to return to, from the history. Default: the last good one that differs.",
     ),
+    click.option(
+        "--with-data",
+        is_flag=True,
+        help="Return the volumes too, to the moment before the deployment. Asks first.",
+    ),
+    YES,
     click.option("--dry-run", is_flag=True, help="Show what would be done, and change nothing."),
     click.option("--diff", is_flag=True, help="Like --dry-run, with each field that would change."),
     HUSH,
@@ -63,6 +71,8 @@ class RollbackOptions(TypedDict):
     dry_run: bool
     diff: bool
     detach: bool
+    with_data: bool
+    yes: bool
 
 
 def rollback_options(command: F) -> F:
@@ -85,7 +95,7 @@ def rollback(
 ) -> None:
     """Return all services of STACK to an earlier version, with its images, secrets and configs.
 
-    The data in volumes and the work of jobs are not undone.
+    Without --with-data, the data in volumes and the work of jobs are not undone.
     """
     roll_back(app, stack, to, timeout, how)
 
@@ -95,14 +105,21 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
     limit = parse_timeout(timeout)
     dry = how["dry_run"] or how["diff"]
     with if_route_is_unknown(no_history()):
-        plan = request(app, stack, to, dry_run=dry)
+        if how["with_data"]:
+            plan = _request_with_data(app, stack, to, dry=dry, assume_yes=how["yes"])
+        else:
+            plan = request(app, stack, to, dry_run=dry)
     target = plan.returns_to
     for warning in plan.warnings:
         app.warn(warning)
     _warn_of_other_meaning(app, stack, plan)
     _warn_of_replaced_secrets(app, stack, plan)
     limits = describe_jobs(plan) or LIMITS
-    if not plan.id and not any(map(_effect_of, plan.steps)):
+    if plan.point:
+        limits = f"with the data of {format_time(plan.point.at)} in {', '.join(plan.point.volumes)}"
+    elif plan.was_under_way:
+        limits = "with its data"
+    if not (plan.id or plan.point or any(map(_effect_of, plan.steps))):
         app.note(f"{stack}: its services are as in version {target} already; {limits}")
         app.note(f"for other versions: {advised_command(app, stack, 'history')}")
         return
@@ -115,6 +132,7 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
         app.note(f"{stack} {'would return' if dry else 'returns'} to version {target}; {limits}")
         return
     outcome = follow(app, stack, plan.id, timeout=limit)
+    _print_returned_data(app, outcome)
     if outcome.state in OPEN_STATES:
         app.note(f"{stack} returns to version {target} when its stopped services start; {limits}")
         app.note(f"to start them: {advised_command(app, stack, 'start')}")
@@ -129,6 +147,38 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
     if any(map(_may_change_routes, plan.steps)):
         print_urls(app, stack=stack)
     app.note(f"{stack} is back at version {target}; {limits}")
+
+
+def _request_with_data(
+    app: App, stack: str, to: int | None, *, dry: bool, assume_yes: bool
+) -> RollbackPlan:
+    """Say which writes a rollback with data takes away, ask, and begin exactly that rollback."""
+    body = RollbackBody(to=to, dry_run=True, with_data=True)
+    plan = ask(app.client, ROLL_BACK, body, name=stack)
+    if plan.was_under_way:
+        return plan
+    if plan.point is None:  # that manager ignores the field, and would return only the program
+        raise UnsupportedCommand(
+            "this manager's release of swarmlet cannot return the data of a stack",
+            advice="upgrade swarmlet on all nodes",
+        )
+    for name, reason in plan.point.missing.items():
+        app.warn(f"{name} keeps its present data: {reason}")
+    loss = describe_loss(stack, plan.point)
+    if dry or assume_yes:
+        app.note(loss)
+    if dry or plan.obstacles:
+        return plan
+    app.confirm(loss, assume_yes=assume_yes)
+    body = RollbackBody(to=plan.returns_to, with_data=True, confirmed=plan.point)
+    return ask(app.client, ROLL_BACK, body, name=stack)
+
+
+def _print_returned_data(app: App, outcome: DeploymentReport) -> None:
+    for line in outcome.returned_data:
+        app.note(line)
+    if outcome.returned_data:
+        app.note("to get the replaced data back: swarmlet volume restore VOLUME --from ASIDE")
 
 
 def _may_change_routes(step: ServiceStep) -> bool:

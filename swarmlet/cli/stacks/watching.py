@@ -18,6 +18,7 @@ from swarmlet.cli.service.convergence import (
 )
 from swarmlet.cli.service.wait import ServiceDidNotConverge, StillStarting
 from swarmlet.cli.stacks.failed_log import print_failed_log
+from swarmlet.cli.stacks.points import describe_point
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.client.typed import decode
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
@@ -75,6 +76,7 @@ class PlanWatcher:
         self._shortages = wait.Shortages(app)
         self._crash_logs = wait.CrashLogs(app)
         self._waits: list[str] = []
+        self._has_shown_point = False
         self._all_run_since: float | None = None
         #: The latest report on the plan.
         self.progress: PlanProgress | None = None
@@ -135,6 +137,10 @@ class PlanWatcher:
 
     def _show_news(self, progress: PlanProgress) -> None:
         app = self._app
+        if progress.point and progress.point.is_taken and not self._has_shown_point:
+            self._has_shown_point = True
+            for line in describe_point(progress.point):
+                app.note(line)
         for step in progress.taken:
             self._taken.append(step)
             print_notices(app, step.warnings)
@@ -266,5 +272,7 @@ def _waits_of(progress: PlanProgress) -> Iterator[str]:
         yield f"waiting for the end of a one-off of {job}, which somebody runs"
     if progress.awaited_pulls:
         yield f"pulling for {', '.join(progress.awaited_pulls)}, before anything stops"
+    if progress.point and not progress.point.is_taken:
+        yield "taking a point to return to"
     if progress.awaited_recovery:
         yield f"{progress.awaited_recovery} has crashed; waiting to see whether it now stays up"

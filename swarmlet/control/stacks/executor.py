@@ -31,6 +31,8 @@ from swarmlet.state.store import StoreView
 class StepsTaken(NamedTuple):
     taken: tuple[TakenStep, ...]
     writes: tuple[ServiceWrite, ...] = ()
+    #: The next step would write its service, which the plan does not allow yet.
+    is_at_first_write: bool = False
 
 
 class StepExecutor:
@@ -59,7 +61,7 @@ class StepExecutor:
         self._held_back = held_back
 
     def take_due_steps(
-        self, writes_of: Callable[[PlanStep], StepWrites]
+        self, writes_of: Callable[[PlanStep], StepWrites], *, may_write: bool = True
     ) -> StepsTaken | PlanFailure:
         """Take the steps that are due, up to the first that writes a service.
 
@@ -75,6 +77,8 @@ class StepExecutor:
                 return StepsTaken(tuple(taken), tuple(stops))
             if any(map(self._is_still_stopping, bystanders)):
                 continue  # their tasks may write until they have ended
+            if step.changes_service and not may_write:
+                return StepsTaken(tuple(taken), is_at_first_write=True)
             try:
                 effect, writes = writes_of(step)
             except SwarmletError as error:

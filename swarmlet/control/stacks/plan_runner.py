@@ -16,11 +16,13 @@ from swarmlet.control.stacks.files import unused_files
 from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
 from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.plan_verdict import PlanJudge
+from swarmlet.control.stacks.points.draft import point_of_plan
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
 from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.quantities import format_duration
+from swarmlet.model.return_points import PointState, ReturnPoint
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.stack_plans import (
     FailureCause,
@@ -33,7 +35,7 @@ from swarmlet.model.stack_plans import (
 )
 from swarmlet.model.stacks import DEFAULT_TIMEOUT
 from swarmlet.runtime.clock import SECOND, Instant
-from swarmlet.state.commands import AnyCommand, EndPlan, TakeSteps
+from swarmlet.state.commands import AnyCommand, EndPlan, PutReturnPoint, TakeSteps
 from swarmlet.state.plans import open_plans
 from swarmlet.state.store import StoreView
 
@@ -118,9 +120,14 @@ class PlanRunner:
         executor = StepExecutor(
             self._view, self._plan, self._judge, has_had_its_time=self._has_had_its_time
         )
-        progress = executor.take_due_steps(lambda step: self._writes_of(step, new_id))
+        point = point_of_plan(self._view, self._stack, self._plan, self._judge.version, self._now)
+        progress = executor.take_due_steps(
+            lambda step: self._writes_of(step, new_id), may_write=point is None or point.is_enough
+        )
         if isinstance(progress, PlanFailure):
             return self._end(DeploymentState.FAILED, progress)
+        if point and progress.is_at_first_write and not progress.taken:
+            return self._await_point(point)
         if not progress.taken:
             awaited = (verdict for _, verdict in executor.unmet_dependencies())
             return self._wait(list(awaited))
@@ -131,6 +138,18 @@ class PlanRunner:
             taken=progress.taken,
             writes=progress.writes,
         )
+
+    def _await_point(self, point: ReturnPoint) -> AnyCommand | None:
+        """Have the point taken as late as possible: what is stopped for a job has ended by now."""
+        if not point.version:
+            return PutReturnPoint(point=point)
+        if point.state is PointState.TAKING:
+            return self._wait([Verdict(Readiness.STARTING, "a point to return to is being taken")])
+        name = min(point.lacking)
+        reason = (
+            f"{name} has no point to return to, which its service asks for: {point.missing[name]}"
+        )
+        return self._end(DeploymentState.FAILED, PlanFailure(FailureCause.REFUSED, reason))
 
     def _writes_of(self, step: PlanStep, new_id: Callable[[], str]) -> StepWrites:
         service = self._view.service_by_name(step.service)

@@ -13,12 +13,14 @@ from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.pulls import PullResults
 from swarmlet.control.stacks.rollback_plan import RunningRollback, rollback_with_steps
 from swarmlet.model.defaults import restart_policy
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import stack_of
 from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, EndPlan, PutService, SetStopped
 from swarmlet.state.plans import open_plans, running_plan
+from swarmlet.state.stacks.deployments import last_announced
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import ChangeSet, StoreView
 from swarmlet.state.task_claims import has_completed
@@ -65,7 +67,10 @@ class PlanSupervisor:
         wakeups: dict[DirtyKey, Instant] = {}
         for stack in sorted(stacks):
             held = held_for_job(view, stack)
-            if held and _may_start_again(view, stack):
+            if held and _has_failed_after_return(view, stack):
+                # Only a user starts a program on data that it may not fit.
+                commands += (SetStopped(id=service.id, is_stopped=True) for service in held)
+            elif held and _may_start_again(view, stack):
                 starts = [SetStopped(id=s.id, is_stopped=False, for_job=True) for s in held]
                 commands += list(_end_further_tries(view, stack, held)) or starts
             if version := rollback_with_steps(view, stack):
@@ -110,6 +115,13 @@ def _end_if_gone(
         return None
     failure = PlanFailure(FailureCause.CANCELLED, "its command did not answer when its turn came")
     return EndPlan(stack=stack, id=first.id, expect=PlanState.WAITING, failure=failure)
+
+
+def _has_failed_after_return(view: StoreView, stack: str) -> bool:
+    last = last_announced(view.deployments.get(stack, ()))
+    if last is None or last.data is None:
+        return False
+    return last.data.has_replaced_data and last.state is DeploymentState.FAILED
 
 
 def _may_start_again(view: StoreView, stack: str) -> bool:

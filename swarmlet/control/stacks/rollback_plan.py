@@ -17,12 +17,14 @@ from swarmlet.control.stacks.executor import StepExecutor
 from swarmlet.control.stacks.plan_steps import StepWrites
 from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.plan_verdict import PlanJudge
+from swarmlet.control.stacks.points.returning import RunningReturn
 from swarmlet.control.stacks.rollback import Needs, Step
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.dependencies import Dependency, dependencies_in, deployment_stages, reachable
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.quantities import format_duration
+from swarmlet.model.return_points import ReturnPhase
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stack_plans import (
@@ -93,6 +95,9 @@ class RunningRollback:
         last = (PlanStep(service=name, action=StepAction.REMOVE) for name in computed.obsolete)
         #: By service: the running job that its step waits for.
         self.awaited_jobs = dict(self._awaited_jobs([*pending, *last]))
+        self._return = None
+        if version.data and version.data.phase is not ReturnPhase.RETURNED:
+            self._return = RunningReturn(view, stack, version, version.data)
 
     def decide(self, timers: PlanTimers, new_id: Callable[[], str]) -> AnyCommand | None:
         """The next command. It is one write at most, which the history records as a step."""
@@ -101,6 +106,8 @@ class RunningRollback:
             last_write = self._view.deployments[self._stack][-1].version
             if timers.lasted(f"write {last_write}", now, holds=True) < REST_AFTER_WRITE:
                 return None
+        if self._return:
+            return self._return_data(self._return)
         if not self._judge.pending:
             # The services that go last are removed once the others run.
             return None if self.awaited_jobs else self._set_state(DeploymentState.CONVERGING)
@@ -133,8 +140,20 @@ class RunningRollback:
             return self._fail(Verdict(Readiness.FAILED, reason).of(name))
         return progress.writes[0]
 
+    def _return_data(self, running: RunningReturn) -> AnyCommand | None:
+        """The data goes first, or the earlier program would start on what it cannot read."""
+        data = self._version.data
+        if not (data and data.has_replaced_data) and (failure := self._why_impossible()):
+            return self._fail(failure)
+        try:
+            return running.decide()
+        except FailedPrecondition as error:
+            return self._fail(Verdict(Readiness.FAILED, error.message))
+
     def describe_wait(self) -> str:
         """One line on what the remaining steps wait for; "" if they wait for nothing."""
+        if self._return:
+            return self._return.describe_wait()
         if name := min(self.awaited_jobs, default=""):
             return f"{name} waits for {running_jobs.describe_wait(self.awaited_jobs[name])}"
         unmet = StepExecutor(self._view, self._plan, self._judge).unmet_dependencies()
@@ -164,7 +183,8 @@ class RunningRollback:
 
     def _written_steps(self, pending: set[str]) -> Iterator[PlanStep]:
         """The steps that were taken, and that others may wait for."""
-        for name in sorted(self._version.changes.keys() - pending):
+        started = self._version.services if self._version.data else ()
+        for name in sorted({*self._version.changes, *started} - pending):
             if name in self._present and not self._present[name].is_job:
                 yield PlanStep(service=name)
 

@@ -58,6 +58,7 @@ _PHASES: Final = {
     OperationPhase.PREPARE: "copying data",
     OperationPhase.SNAPSHOT: "copying the last changes",
     OperationPhase.TRIAL: "starting the service on the backup",
+    OperationPhase.FETCHED: "waiting for the rollback of its stack",
     OperationPhase.INSTALL: "switching over",
 }
 

@@ -330,10 +330,17 @@ def _use_backup(
         return fail(view, group, op, reason, now)
     warnings = (*checks.skipped_latest(view, op, reply), *reply.warnings, *foreign)
     group = _with_restored_record(view, group, op, reply)
+    fetched = replace(fetched, warnings=warnings, data_at=reply.replayed_to or reply.data_at)
+    if op.backup and op.backup.point:
+        return write(enter(group, replace(fetched, phase=Phase.FETCHED)))
+    return write(begin_install(group, fetched))
+
+
+def begin_install(group: VolumeGroup, fetched: VolumeOperation) -> VolumeGroup:
+    """Let a restore replace the volumes with the snapshot that it has fetched."""
     # In the foreground, so that no copy or move reads the volumes while they are replaced.
-    install = replace(fetched, phase=Phase.INSTALL, is_background=False, warnings=warnings)
-    install = replace(install, data_at=reply.replayed_to or reply.data_at)
-    return write(enter(without_operation(group, op), install))
+    install = replace(fetched, phase=Phase.INSTALL, is_background=False)
+    return enter(without_operation(group, fetched), install)
 
 
 def _architecture_warnings(
@@ -627,7 +634,8 @@ def fail(
     """Record a volume operation's failure. One in the install phase is kept for a retry."""
     if op.kind in {Kind.CHECK, Kind.REPLAY}:
         return write(without_operation(group, op))  # its node is down; it is made up later
-    if op.phase is Phase.PREPARE and not _tests_protection(view, group, op):
+    has_changed_nothing = op.phase in {Phase.PREPARE, Phase.FETCHED}
+    if has_changed_nothing and not _tests_protection(view, group, op):
         return refuse(view, group, op, reason, now)
     return _record_failure(view, group, op, reason, now, output=output)
 

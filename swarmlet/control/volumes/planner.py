@@ -443,7 +443,7 @@ class _Planner:
     def _is_runnable(self, op: VolumeOperation) -> bool:
         """Whether the nodes may be called for an operation's present phase."""
         primary = self._group.primary
-        if is_lost(self._view, op.target):
+        if is_lost(self._view, op.target) or op.phase is Phase.FETCHED:
             return False
         if op.failed and not self._may_retry(op.kind, op.request_id):
             return False

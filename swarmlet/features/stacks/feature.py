@@ -33,6 +33,7 @@ from swarmlet.errors import FailedPrecondition, InvalidInput, NotAllowed, NotFou
 from swarmlet.features.base import Feature
 from swarmlet.features.stacks import lifecycle, plans, uploads, wanted
 from swarmlet.features.stacks.host_paths import PathFinder, check_paths
+from swarmlet.features.stacks.points.reports import admit_return, point_before
 from swarmlet.features.stacks.rehearsals import routes as rehearsals
 from swarmlet.model import capabilities
 from swarmlet.model.api import stacks as declared
@@ -54,6 +55,7 @@ from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
 from swarmlet.model.notices import texts_of
 from swarmlet.model.objects import Service
+from swarmlet.model.return_points import DataReturn
 from swarmlet.model.spec_diff import FieldDiff
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stacks import Deployment, ServiceChange
@@ -68,8 +70,9 @@ from swarmlet.state.stacks.deployments import (
     is_removed,
     stack_services,
 )
+from swarmlet.state.stacks.return_points import returning
 from swarmlet.state.stacks.standing import standing_of
-from swarmlet.state.stopping import held_for_job
+from swarmlet.state.stopping import held_for_job, is_stopped
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import policy_of
 
@@ -137,6 +140,8 @@ def _describe(view: StoreView, deployment: Deployment) -> DeploymentReport:
         ended_at=shapes.rfc3339(deployment.ended_at) if deployment.ended_at else None,
         atomic=deployment.atomic,
         returns_to=deployment.returns_to,
+        point=point_before(view, deployment),
+        returned_data=deployment.data.results if deployment.data else (),
     )
 
 
@@ -274,9 +279,22 @@ async def _roll_back(call: ApiCall, body: RollbackBody) -> RollbackPlan:
     stack = call.params["name"]
     view = await fresh_view(call)
     history = _history(view, call)
-    target = default_target(view, stack) if body.to is None else body.to
+    target = body.to
+    if target is None and body.with_data and history:
+        # Who has returned the program in vain, or repeats the command, means the same version.
+        target = history[-1].returns_to or None
+    if target is None:
+        target = default_target(view, stack)
     if target or not body.dry_run:
         rollback.require_version(view, stack, target)
+    if (running := returning(view, stack)) and (body.with_data or not body.dry_run):
+        return _under_way(stack, running, target)
+    data, point = admit_return(call, target) if body.with_data else (None, None)
+    if body.confirmed not in (None, point):
+        raise FailedPrecondition(
+            f"the volumes of {stack} or their point have changed since you were asked",
+            advice="repeat the command",
+        )
     steps = rollback.plan(view, stack, history, target, automatic=False)
     by_deployer, now = not call.caller.is_admin, call.backend.now()
     steps = rollback.confined(call.unfiltered.view(), steps, by_deployer=by_deployer)
@@ -295,10 +313,11 @@ async def _roll_back(call: ApiCall, body: RollbackBody) -> RollbackPlan:
         obstacles=tuple(obstacles),
         warnings=tuple(dict.fromkeys(warnings)),
         dropped_guards=dropped,
+        point=point,
     )
     if body.dry_run and denials:
         call.record_step("stack.check", stack, refused=True, details=(d.path for d in denials))
-    if body.dry_run or not _has_work(view, stack, target, steps):
+    if body.dry_run or not (data or _has_work(view, stack, target, steps)):
         return response
     policy.refuse(call, f"return stack {stack} to version {target}", denials)
     _require_possible(view, stack, target, steps, obstacles)
@@ -306,8 +325,41 @@ async def _roll_back(call: ApiCall, body: RollbackBody) -> RollbackPlan:
     command = begin_rollback(
         stack, history, target, steps, ident=ident, author=author, by_deployer=by_deployer
     )
-    await call.backend.propose(command)
+    await call.backend.propose(_with_data(view, command, data, steps) if data else command)
     return replace(response, id=ident)
+
+
+def _under_way(stack: str, running: Deployment, target: int) -> RollbackPlan:
+    """The answer while the data returns: who repeats the command follows the same rollback."""
+    if running.returns_to != target:
+        raise FailedPrecondition(
+            f"stack {stack} is returning to version {running.returns_to} with its data",
+            advice=f"wait for that: swarmlet work follow {stack}",
+        )
+    warning = "a rollback with data is under way already, and this command only follows it"
+    return RollbackPlan(
+        id=running.id,
+        returns_to=target,
+        steps=(),
+        obstacles=(),
+        warnings=(warning,),
+        was_under_way=True,
+    )
+
+
+def _with_data(
+    view: StoreView, command: BeginDeployment, data: DataReturn, steps: Sequence[Step]
+) -> BeginDeployment:
+    """Such a rollback stops all services, so it has succeeded only when all run again."""
+    removed = {step.name for step in steps if step.action is Action.REMOVE}
+    held = held_for_job(view, command.stack)
+    running = (
+        service.spec.name
+        for service in stack_services(view, command.stack)
+        if not service.spec.is_job and (service in held or not is_stopped(view, service))
+    )
+    services = tuple(sorted({*command.deployment.services, *running} - removed))
+    return replace(command, deployment=replace(command.deployment, data=data, services=services))
 
 
 def _has_work(view: StoreView, stack: str, target: int, steps: Sequence[Step]) -> bool:

@@ -22,6 +22,7 @@ from swarmlet.control.volumes import other_writers
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, NotSupported, OutOfSequence
 from swarmlet.features.stacks import repeats
 from swarmlet.features.stacks.handover import admit_plan
+from swarmlet.features.stacks.points.reports import point_before
 from swarmlet.features.stacks.removals import admit_cleanup, require_replaceable
 from swarmlet.model import capabilities
 from swarmlet.model.access.roles import Permission
@@ -307,8 +308,10 @@ async def report(call: ApiCall, *, known: int = 0) -> PlanProgress:
             awaited_one_offs=tuple(turns.awaited_one_offs(unfiltered, plan)),
         )
         progress = _with_last_wait(progress, call, plan)
+    version = next((each for each in view.deployments.get(stack, ()) if each.id == plan.id), None)
     progress = replace(
         progress,
+        point=point_before(view, version),
         taken=tuple(_step_report(view, plan, taken) for taken in plan.taken[known:]),
         pending=tuple(step.service for step in plan.pending()),
         failure=plan.failure and _failure_report(plan.failure),

@@ -15,12 +15,14 @@ from swarmlet.api.routes import services
 from swarmlet.api.routing import typed_route
 from swarmlet.control.stacks.addresses import require_addresses
 from swarmlet.control.stacks.passing import may_pass
+from swarmlet.control.stacks.points.draft import draft_point
 from swarmlet.control.stacks.rehearsals.rights import require_no_copy
 from swarmlet.control.stacks.rollback import with_present_files
 from swarmlet.control.stacks.running import running_stack
 from swarmlet.errors import InvalidInput, OutOfSequence
 from swarmlet.features.stacks import plans, uploads
 from swarmlet.features.stacks.contradictions import require_fitting_treatments
+from swarmlet.features.stacks.points import reports
 from swarmlet.model.api.docker.base import Editable
 from swarmlet.model.api.docker.services import ApiService, EditableService
 from swarmlet.model.api.plan_routes import PlanProgress, PlanRequest
@@ -122,7 +124,15 @@ async def preview_stack(call: ApiCall, request: PreviewRequest) -> PlanPreview:
     report = replace(planned.report, steps=planned.with_differences())
     running = running_plan(call.unfiltered.view(), stack)  # only that has the specs of its steps
     changes_nothing = _changes_nothing(request, planned, running)
-    return PlanPreview(**asdict(report), changes_nothing=changes_nothing)
+    point = None
+    if request.kind is PlanKind.DEPLOYMENT:
+        specs = filter(None, (decode_spec(s.spec) for s in steps if s.action is StepAction.RUN))
+        point = draft_point(call.unfiltered.view(), stack, "", specs, call.backend.now())
+    return PlanPreview(
+        **asdict(report),
+        changes_nothing=changes_nothing,
+        point=reports.describe(point) if point else None,
+    )
 
 
 async def plan_request(call: ApiCall, request: DeployRequest) -> PlanRequest:

@@ -44,6 +44,8 @@ async def with_opener(
 ) -> FetchVolumes:
     """Name the image that will start on a fetched backup, so that the node can compare them."""
     service = databases.service_of(view, group)
+    if request.backup.point:
+        return request  # the rollback gives the service the image of that time
     if service and request.backup.repository and not request.is_trial:
         with suppress(FailedPrecondition):  # a backup without its log is restored without an image
             return replace(request, opener=await pull(service))

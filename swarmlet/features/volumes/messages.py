@@ -1,10 +1,11 @@
 """The node methods for volumes, and the requests that carry parts of tasks."""
 
-from typing import Final, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 from swarmlet.errors import FailedPrecondition, SwarmletError
+from swarmlet.model.return_points import POINT_FOLDER
 from swarmlet.model.volumes.checks import Damage
 from swarmlet.model.volumes.databases import DatabaseAccess, DatabaseOrder, DatabaseReport
 from swarmlet.model.volumes.requests import (
@@ -18,6 +19,7 @@ from swarmlet.model.volumes.requests import (
 )
 from swarmlet.rpc.core.messages import Assignment, Payloads
 from swarmlet.rpc.nodes import Callers, NodeMethod
+from swarmlet.runtime.clock import Instant
 
 
 class PrefetchImages(msgspec.Struct, frozen=True, tag=True):
@@ -74,6 +76,38 @@ class RemoveCopies(msgspec.Struct, frozen=True):
 
     rehearsal: str
     prefix: VolumeName
+
+
+#: A point's ID, a dot and the ID of one try to take it. It becomes a path.
+PointFolder = Annotated[str, msgspec.Meta(pattern=rf"\A{POINT_FOLDER}\Z")]
+MeetingStep = Literal["prepare", "pause", "clock", "go-on"]
+
+
+class PointGroup(msgspec.Struct, frozen=True, kw_only=True):
+    names: tuple[VolumeName, ...]
+    stamp: int
+    #: See :attr:`.DatabaseAccess.path`.
+    database_path: str
+    #: It is copied even if that takes long.
+    is_required: bool
+
+
+class TakePoint(msgspec.Struct, frozen=True, kw_only=True):
+    """Copy volumes for a point to return to. The pause waits for :class:`MeetForPoint`."""
+
+    folder: PointFolder
+    #: The reply gives a reason for each of these that was not copied.
+    names: tuple[VolumeName, ...]
+    groups: tuple[PointGroup, ...]
+    max_pause: float
+    timeout: float
+
+
+class MeetForPoint(msgspec.Struct, frozen=True):
+    """Let a node take one step towards a point. It answers with its time once it has."""
+
+    folder: PointFolder
+    step: MeetingStep
 
 
 class TransferStep(msgspec.Struct, frozen=True):
@@ -166,6 +200,13 @@ VERIFY_COPY: Final = NodeMethod[VerifyCopy, VolumeReply]("verify-copy", VerifyCo
 REMOVE_COPIES: Final = NodeMethod[RemoveCopies, None](
     "remove-copies", RemoveCopies, in_process=False
 )
+
+#: The requests for a point to return to. Since 0.7. The last one takes the point's ID.
+TAKE_POINT: Final = NodeMethod[TakePoint, dict[str, str]](
+    "take-point", TakePoint, dict[str, str], in_process=False
+)
+MEET_FOR_POINT: Final = NodeMethod[MeetForPoint, Instant]("meet-for-point", MeetForPoint, Instant)
+REMOVE_POINT: Final = NodeMethod[str, None]("remove-point", str, in_process=False)
 
 
 def error_reply(exc: Exception) -> VolumeReply:

@@ -9,6 +9,7 @@ import msgspec
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api.docker.services import ApiService
+from swarmlet.model.api.return_points import PointReport
 from swarmlet.model.api.service_history import AuthorReport
 from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, ApiQuery, Audit, Nothing, Recording, TypedRoute
@@ -152,6 +153,8 @@ class PlanProgress(PlanSummary, frozen=True, kw_only=True):
     awaited_one_offs: tuple[str, ...] = ()
     #: The services whose images the nodes pull before its first step.
     awaited_pulls: tuple[str, ...] = ()
+    #: The point to return to from before its first write.
+    point: PointReport | None = None
     #: A service that has crashed, and has not yet run for long enough since.
     awaited_recovery: str = ""
     #: Nanoseconds for which all services must keep running, once they run; else 0.

@@ -5,6 +5,7 @@ from typing import Annotated, Final, Literal
 import msgspec
 
 from swarmlet.model.access.roles import Permission
+from swarmlet.model.api.return_points import PointReport
 from swarmlet.model.api.service_history import AuthorReport
 from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, Audit, Nothing, Recording, TypedRoute
@@ -37,6 +38,10 @@ class DeploymentReport(ApiBody, frozen=True, kw_only=True):
     ended_at: str | None = None
     atomic: bool = False
     returns_to: int | None = None
+    #: The point from before it, while there is one.
+    point: PointReport | None = None
+    #: Of a rollback with data: what has become of each volume, once all have returned.
+    returned_data: tuple[str, ...] = ()
 
 
 class HistoryEntry(DeploymentReport, frozen=True, kw_only=True):
@@ -84,6 +89,10 @@ class RollbackPlan(ApiBody, frozen=True, kw_only=True):
     warnings: tuple[str, ...]
     #: None from swarmlet 0.4 and older.
     dropped_guards: tuple[DroppedGuard, ...] | None = None
+    #: Only for ``WithData``: the volumes that return, and those that do not.
+    point: PointReport | None = None
+    #: ``ID`` is that of an earlier request's rollback with data, which has not ended.
+    was_under_way: bool = False
 
     def services(self, *actions: str) -> list[str]:
         """The names of the services with one of these actions."""
@@ -115,6 +124,10 @@ class RollbackBody(ApiBody, frozen=True, kw_only=True):
 
     to: int | None = None
     dry_run: bool = False
+    #: The volumes return too, to the moment before the first deployment that is undone.
+    with_data: bool = False
+    #: ``Point`` of a dry run. The request is refused if it would now do something else.
+    confirmed: PointReport | None = None
 
 
 class BegunDeployment(ApiBody, frozen=True):
@@ -193,7 +206,7 @@ ROLL_BACK: Final = TypedRoute(
     RollbackBody,
     RollbackPlan,
     "0.3",
-    audit=Audit(shows=("To",)),
+    audit=Audit(shows=("To", "WithData")),
 )
 CHECK_PATHS: Final = TypedRoute(
     "POST",

@@ -7,6 +7,7 @@ import msgspec
 
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api.plan_routes import PlanProgress
+from swarmlet.model.api.return_points import PointReport
 from swarmlet.model.api_parts import documented_as
 from swarmlet.model.api_routes import ApiBody, Audit, Recording, TypedRoute
 from swarmlet.model.dependencies import Dependency
@@ -187,6 +188,8 @@ class StackPlan(ApiBody, frozen=True, kw_only=True):
 class PlanPreview(StackPlan, frozen=True, kw_only=True):
     #: Each service has its wanted spec, or gets it from the plan that runs.
     changes_nothing: bool = False
+    #: The point to return to that the deployment would take.
+    point: PointReport | None = None
 
 
 class BegunPlan(StackPlan, frozen=True, kw_only=True):

@@ -35,8 +35,10 @@ def _is_for_one_off(version: Deployment, name: str, change: ServiceChange) -> bo
 
 def _settings(encoded: bytes) -> ServiceSpec | None:
     spec = decode_spec(encoded)
-    if spec is None:
-        return None
+    return spec and without_incidentals(spec)
+
+
+def without_incidentals(spec: ServiceSpec) -> ServiceSpec:
     labels = {key: value for key, value in spec.labels.items() if key not in _INCIDENTAL_LABELS}
     return replace(spec, labels=labels, task_template=replace(spec.task_template, force_update=0))
 

@@ -47,6 +47,9 @@ class OperationPhase(enum.StrEnum):
     SNAPSHOT = "snapshot"
     #: The service is started on the snapshot, to verify the backup that it is from.
     TRIAL = "trial"
+    #: The snapshot of a point is complete, and waits for those of the stack's other volumes. Since
+    #: format 11.
+    FETCHED = "fetched"
     #: The snapshot becomes the volumes of the target.
     INSTALL = "install"
 
@@ -83,6 +86,9 @@ class BackupSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     #: For a restore: the moment up to which a database's log is replayed. Without one, the latest
     #: backup gets all of its log, and a backup that is named gets none.
     until: Instant = Instant(0)
+    #: For a restore of a stack's rollback: :attr:`.ReturnPoint.folder`. The rollback begins its
+    #: install. Without a ``repository``, the files come from that folder.
+    point: str = ""
 
     @property
     def is_without_log(self) -> bool:

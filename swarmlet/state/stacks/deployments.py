@@ -121,6 +121,12 @@ def _begin_deployment(store: Store, command: BeginDeployment, now: Instant) -> O
         return Refusal(FailedPrecondition.code, f"deployments need format {formats.V0_3}")
     if command.expect not in {None, last.version if last else 0}:
         return STALE
+    running = _rollback_under_way(store, command.stack)
+    is_returning = running and running.data and running.state is DeploymentState.APPLYING
+    if is_returning and command.deployment.is_rollback:
+        # It would start the services again, perhaps before their data is there.
+        message = f"a rollback of stack {command.stack} with its data is under way"
+        return Refusal(FailedPrecondition.code, message)
     if plan := running_plan(store, command.stack):
         new = command.deployment
         if new.author == THE_CLUSTER:
@@ -173,7 +179,7 @@ def _set_state(store: Store, command: SetDeploymentState, now: Instant) -> Outco
         standing.record(store, stack, standing_rules.history_trimmed)
         record_origins(store, stack, new.service_origins)
     else:
-        _replace_version(store, stack, new)
+        replace_version(store, stack, new)
     if new.state is DeploymentState.FAILED and old.state is not DeploymentState.FAILED:
         _announce_failure(store, stack, new)
     return None
@@ -211,7 +217,7 @@ def _fail_earlier(store: Store, command: SetDeploymentState, now: Instant) -> Ou
     if (old.state, command.state) != (DeploymentState.SUCCEEDED, DeploymentState.FAILED):
         return STALE
     new = _with_state(old, command, now)
-    _replace_version(store, command.stack, new)
+    replace_version(store, command.stack, new)
     standing.record(store, command.stack, standing_rules.version_ended, new)
     _announce_failure(store, command.stack, new)
     return None
@@ -287,7 +293,7 @@ def _trimmed_history(history: list[Deployment], returns_to: int | None) -> list[
     return history[-kept:]
 
 
-def _replace_version(store: Store, stack: str, new: Deployment) -> None:
+def replace_version(store: Store, stack: str, new: Deployment) -> None:
     new = replace(new, version=store.index)
     history = tuple(new if old.number == new.number else old for old in store.deployments[stack])
     _put_history(store, stack, history)
@@ -453,7 +459,7 @@ def _add_change(
             plain_message="",
             ended_at=Instant(0),
         )
-    _replace_version(store, stack, last)
+    replace_version(store, stack, last)
     standing.record(store, stack, standing_rules.service_written, last, name)
 
 

@@ -79,7 +79,7 @@ def test_failed_deploy_names_the_updated_services_and_a_working_rollback_command
     assert command is not None
     undone = shop.run(f"stack {command[1]}")
     assert "service shop_worker  is rolled back: image app:2 → app:1" in undone.err
-    assert "never rolled back, so the work of shop_migrate stays" in undone.err
+    assert "not rolled back, so the work of shop_migrate stays" in undone.err
     images = {"migrate": "completes:1", "web": "app:1", "worker": "app:1"}
     assert shop.images() == images
 
@@ -94,7 +94,7 @@ def test_atomic_comes_from_the_option_or_else_from_the_file(shop, options, in_fi
     )
     assert shop.running_images("worker") == [worker]
     assert ("shop is back at version 1" in error_of(failed)) == (worker == "app:1")
-    assert "never rolled back" in error_of(failed)
+    assert "not rolled back" in error_of(failed)
 
 
 def test_failed_migration_rolls_back_the_rest_of_an_atomic_deployment(shop):

@@ -195,6 +195,33 @@ def test_no_command_stops_a_server_for_a_version_that_cannot_open_its_data(app, 
     assert (app.version, app.sql("select n from t")) == (OLD_VERSION, "42")
 
 
+@pytest.mark.parametrize("way", ["copy", "log"])
+def test_an_upgrade_in_place_is_undone_with_the_data(app, new_version, tmp_path, way):
+    settings = "return-point: true"
+    if way == "log":
+        settings = f"return-point: false, backup: {{to: {tmp_path / 'backups'}, secret: undone}}"
+        app.cluster.docker("m1", "secret", "create", "undone", "-", stdin="RESTIC_PASSWORD=a\n")
+
+    def compose(image, *words):
+        file = Path(app.file(image))
+        file.write_text(file.read_text().replace("{volumes:", f"{{{settings}, volumes:"))
+        app.cli("compose", "-f", str(file), *words)
+        app.wait_on("m1")
+
+    def is_log_saved():
+        return "being saved" in app.cli("volume", "inspect", "app_data")
+
+    compose("db:old", "up", "--wait")
+    if way == "log":
+        eventually(is_log_saved, "the log is saved", within=database.WITHIN)
+    app.sql("update t set n = 43")
+    compose(UPGRADING, "up", "--wait")
+    assert app.version == new_version
+    app.sql("delete from t")
+    compose(UPGRADING, "rollback", "--with-data", "--yes")
+    assert (app.version, app.sql("select n from t")) == (OLD_VERSION, "43")
+
+
 def test_a_volume_that_compose_adds_for_the_new_image_does_not_count_as_a_move_of_the_data(app):
     error = app.refusal("compose", "-f", app.file("db:own-volume"), "up", "-d")
     assert "it has started an empty database in another folder" in error

@@ -123,6 +123,8 @@ class VolumeRestores:
         if NO_DATA in sources:
             name = request.names[0]
             return _Unpacked(await self._make_empty(name, work), [f"volume {name} starts empty"])
+        if spec.point and not spec.repository:
+            return _Unpacked(await self._copy_point(request, work), [])
         if not spec.repository:
             return _Unpacked(await self._copy_volumes(list(spec.sources.values()), work), [])
         if is_archive(spec.repository):
@@ -157,6 +159,16 @@ class VolumeRestores:
         await trio.to_thread.run_sync(make_like, work / name / "_data", present)
         return ListedBackup("", Instant(files.file_clock()), (name,))
 
+    async def _copy_point(self, request: FetchVolumes, work: Path) -> ListedBackup:
+        """Copy the volumes that a point has. It stays, in case the rollback must be repeated."""
+        point = await self._storage.point_folder(request.backup.point)
+        names = [name for name in request.names if await trio.Path(point, name).is_dir()]
+        if request.names[0] not in names:
+            raise NotFound("the node has lost the copy from before the deployment")
+        for name in names:
+            await _copy_as_unpacked(point / name, name, work)
+        return ListedBackup("", request.backup.until, tuple(names))
+
     async def _copy_volumes(self, names: list[str], work: Path) -> ListedBackup:
         """Copy local volumes into the work folder, as if they were an unpacked backup."""
         await self._storage.require_no_writer(names)
@@ -164,10 +176,14 @@ class VolumeRestores:
         for name in names:
             folder = await self._storage.folder(name)
             modified_at = max(modified_at, (await files.scan(folder)).modified_at)
-            await trio.Path(work, name).mkdir()
-            async with files.keeping_reserve(work):
-                await files.run("cp", "--archive", "--reflink=auto", folder, work / name / "_data")
+            await _copy_as_unpacked(folder, name, work)
         return ListedBackup("", Instant(min(modified_at, files.file_clock())), tuple(names))
+
+
+async def _copy_as_unpacked(folder: Path, name: str, work: Path) -> None:
+    await trio.Path(work, name).mkdir()
+    async with files.keeping_reserve(work):
+        await files.run("cp", "--archive", "--reflink=auto", folder, work / name / "_data")
 
 
 def _require_usable_files(request: FetchVolumes, backup: ListedBackup) -> list[str]:

@@ -40,6 +40,7 @@ from swarmlet.features.volumes.node.backups import VolumeBackups
 from swarmlet.features.volumes.node.capture import VolumeCapture
 from swarmlet.features.volumes.node.downloads import send_files, send_together, send_volume
 from swarmlet.features.volumes.node.isolation import IsolatedContainers
+from swarmlet.features.volumes.node.point_copies import PointCopies
 from swarmlet.features.volumes.node.postgres.backup_mode import BackupModes
 from swarmlet.features.volumes.node.postgres.guards import DatabaseGuards
 from swarmlet.features.volumes.node.postgres.programs import ProgramRunner
@@ -92,6 +93,7 @@ class VolumeServer(NodePart):
         containers = IsolatedContainers(engine, agent.puller, agent.payloads)
         verifier = VerificationRunner(engine, containers)
         RehearsalCopies(context, self._storage, self._capture, verifier, self._reading)
+        PointCopies(context, self._storage, modes, self._reading)
         self._programs = ProgramRunner(engine)
         self._restores = VolumeRestores(self._storage, self._programs, verifier.run)
         self._guards = DatabaseGuards(context, self._storage)

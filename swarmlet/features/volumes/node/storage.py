@@ -8,6 +8,7 @@ import datetime as dt
 import json
 import math
 import os
+import re
 from collections.abc import AsyncGenerator, Collection, Mapping
 from contextlib import asynccontextmanager, suppress
 from itertools import count
@@ -28,6 +29,7 @@ from swarmlet.errors import FailedPrecondition, NotFound
 from swarmlet.features.volumes.messages import VolumeOutdated
 from swarmlet.features.volumes.node import files
 from swarmlet.model.json_types import Json
+from swarmlet.model.return_points import POINT_FOLDER
 from swarmlet.model.volumes.requests import (
     ASIDE_LABEL,
     SNAPSHOTS,
@@ -42,6 +44,9 @@ INCOMING: Final = "incoming"
 
 #: Below the folder of snapshots: clones, and backups that are being unpacked.
 _WORK: Final = ".work"
+
+#: Also there: the copies for points to return to.
+_POINTS: Final = ".points"
 
 #: Timeout in seconds for the engine to remove a verification's containers and volumes.
 _REMOVAL_TIMEOUT: Final = 600.0
@@ -248,6 +253,17 @@ class VolumeStorage:
     async def log_folder(self, name: str) -> Path:
         """The folder that receives the write-ahead log for this node's copy of a database."""
         return await self.root() / ".logs" / name
+
+    async def point_folder(self, folder: str) -> Path:
+        """The folder of a point to return to, with a subfolder for each of its volumes."""
+        if not re.fullmatch(POINT_FOLDER, folder):
+            raise FailedPrecondition("that is no folder of a point")
+        return await self.root() / _POINTS / folder
+
+    async def remove_point(self, point: str) -> None:
+        """Remove what all tries to take a point have copied."""
+        folders = await _folder_entries(await self.root() / _POINTS)
+        await files.remove(*(each for each in folders if each.name.partition(".")[0] == point))
 
     async def restic_cache(self) -> Path:
         """Where restic keeps the indexes of repositories."""

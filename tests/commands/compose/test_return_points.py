@@ -1,0 +1,251 @@
+"""A deployment that can change data leaves a point, and a rollback can return the data to it."""
+
+import shutil
+
+import pytest
+import trio
+from msgspec.structs import replace
+from swarmlet.features.volumes.node import files, point_copies
+from swarmlet.model.capabilities import RETURN_POINTS
+from swarmlet.model.objects import Node
+from swarmlet.model.return_points import KEPT_FOR
+from swarmlet.runtime.clock import SECOND
+
+from tests.commands.compose.returned import NEW, VOLUMES, Returned
+from tests.commands.compose.test_rehearse import DEPLOYER
+from tests.commands.outages import take_down
+from tests.commands.stacks.shop import error_of
+from tests.sim.cluster.edges import returning
+
+ROLL_BACK = "compose rollback --with-data --yes"
+
+
+@pytest.fixture
+def site(make_cluster):
+    """n1 can clone files, and n2 must copy them."""
+    return Returned(make_cluster(workers=1), rows_on="n2")
+
+
+def present(site):
+    return {volume: site.writes(volume) for volume in VOLUMES}
+
+
+def test_program_and_data_return_together(site):
+    before = present(site)
+    said = site.update().err
+    assert "point to return to, until " in said
+    assert ": shop_rows, shop_uploads\n" in said
+    assert "point from before version 2, until " in site.run("compose history").err
+    at_point, replaced = site.at_point(), present(site)
+    assert all(set(at_point[volume]) >= set(before[volume]) for volume in VOLUMES)
+    site.take_events()
+    said = site.run(ROLL_BACK).err
+    assert "takes away all that was written to shop_rows, shop_uploads from " in said
+    assert "set aside as volume shop_rows-aside-" in said
+    assert "migrate" not in site.take_starts()
+    site.assert_returned(at_point, replaced)
+
+
+def test_the_point_has_all_writes_of_a_service_that_stops_for_the_migration(site):
+    command = site.cluster.start("compose", "up", "--wait", env=NEW)
+    site.cluster.until(site.points)
+    assert site.running() == ["db"]
+    last = site.writes("shop_uploads")
+    site.cluster.finish(command)
+    assert site.at_point()["shop_uploads"] == last
+
+
+def test_volumes_that_are_written_on_two_nodes_are_of_one_moment(make_cluster, monkeypatch):
+    site = Returned(make_cluster(workers=1), rows_on="n2", db="return-point: true")
+    choose = point_copies.PointCopies._choose
+
+    async def slow_with_rows(self, request, missing):
+        if "shop_rows" in request.names:
+            await trio.sleep(20)
+        return await choose(self, request, missing)
+
+    monkeypatch.setattr(point_copies.PointCopies, "_choose", slow_with_rows)
+    site.update(MIGRATION="completes:1")  # no service stops for it
+    kept = {number for numbers in site.at_point().values() for number in numbers}
+    written = sorted(number for numbers in present(site).values() for number in numbers)
+    assert set(site.at_point()) == set(VOLUMES)
+    assert sorted(kept) == written[: len(kept)]
+
+
+def test_it_asks_first_and_a_dry_run_changes_nothing(site):
+    assert "a point to return to is taken first" in site.run("compose up --dry-run", env=NEW).err
+    site.update()
+    with site.unchanged():
+        assert "add --yes" in site.cluster.run("compose", "rollback", "--with-data").err
+        assert "takes away" in site.run("compose rollback --with-data --dry-run").err
+    assert site.asides("shop_rows") == []
+
+
+def test_a_failed_migration_names_the_command_and_nothing_returns_by_itself(site):
+    site.write(site.file.read_text() + "x-swarmlet: {atomic: true}\n")
+    error = error_of(site.update(9, MIGRATION="crashes:1"))
+    assert site.asides("shop_rows") == []
+    command = error.partition("to return the data too: swarmlet ")[2].splitlines()[0]
+    at_point, replaced = site.at_point(), present(site)
+    site.run(f"{command} --yes")
+    site.assert_returned(at_point, replaced)
+
+
+def test_after_failed_corrections_the_data_returns_to_before_the_first_try(site):
+    site.cluster.add_images("crashes:2", "crashes:3", "crashes:4")
+    site.update(9, MIGRATION="crashes:1")
+    at_point = site.at_point()
+    for attempt in (2, 3, 4):
+        site.update(9, MIGRATION=f"crashes:{attempt}")
+    assert len(site.points()) == 3
+    replaced = present(site)
+    site.run(ROLL_BACK)
+    for volume in VOLUMES:
+        assert set(site.writes(volume)) & set(replaced[volume]) == set(at_point[volume])
+
+
+def test_a_later_point_does_not_stand_in_for_one_that_is_gone(site):
+    site.cluster.add_images("completes:3", "completes:4")
+    for number in (2, 3, 4):
+        site.update(MIGRATION=f"completes:{number}")
+        site.cluster.sleep(70)
+    assert len(site.points()) == 2
+    with site.unchanged():
+        refused = site.cluster.run(*ROLL_BACK.split(), "--to=1")
+    assert "no point from before version 2" in refused.err
+
+
+def test_a_repeated_command_takes_nothing_more_away(site):
+    site.update()
+    site.run(ROLL_BACK)
+    with site.unchanged():
+        assert "has been used" in site.run(ROLL_BACK, 1).err
+    assert len(site.asides("shop_rows")) == 1
+
+
+def test_the_data_can_follow_a_rollback_of_the_program_alone(site):
+    site.update()
+    site.cluster.sleep(70)
+    site.run("compose rollback")
+    at_point, replaced = site.at_point(), present(site)
+    site.run(ROLL_BACK)
+    site.assert_returned(at_point, replaced)
+
+
+def test_it_needs_the_right_to_restore_a_volume(make_cluster, monkeypatch):
+    monkeypatch.setattr("swarmlet.cli.common.limited_access.TlsAddress", object)
+    cluster = make_cluster(workers=1)
+    cluster.ok("client", "create", "ci", "--role=deployer", "--stack=shop", "--out=certs")
+    site = Returned(cluster, rows_on="n2", uploads_on="n2", caller=DEPLOYER)
+    limited = replace(DEPLOYER, deploy_only=True)
+    assert "point to return to, until" in site.run("compose up --wait", env=NEW, caller=limited).err
+    at_point, replaced = site.at_point(), present(site)
+    with site.unchanged():
+        site.run(ROLL_BACK, 7, caller=limited)
+    site.run(ROLL_BACK, caller=DEPLOYER)
+    site.assert_returned(at_point, replaced)
+
+
+def test_a_volume_that_another_stack_has_come_to_use_keeps_its_data(site):
+    site.update()
+    site.run("service create -d --name other --mount src=shop_rows,dst=/data serves:1")
+    site.cluster.sleep(10)
+    assert "shop_rows keeps its present data: a service outside" in site.run(ROLL_BACK).err
+    assert site.asides("shop_rows") == []
+
+
+def test_it_refuses_while_a_node_runs_an_older_release(site, monkeypatch):
+    site.update()
+    monkeypatch.setattr(Node, "lacks", lambda _node, thing: thing is RETURN_POINTS)
+    with site.unchanged():
+        assert "older release" in site.run(ROLL_BACK, 1).err
+    assert "its node runs an older release" in site.update(WEB="writes:1").err
+
+
+def test_the_replaced_data_can_be_brought_back(site):
+    site.update()
+    replaced = site.writes("shop_rows")
+    said = site.run(ROLL_BACK).err
+    aside = said.partition("volume shop_rows-aside-")[2].split()[0]
+    site.run(f"volume restore --yes shop_rows --from shop_rows-aside-{aside}")
+    assert site.writes("shop_rows")[: len(replaced)] == replaced
+
+
+def test_a_deployment_that_cannot_change_data_takes_no_point(site):
+    site.write(site.file.read_text().replace("restart: always", "restart: always\n    tty: true"))
+    assert "point" not in site.run("compose up --wait").err
+    assert site.points() == []
+    assert "has left a point" in site.cluster.run(*ROLL_BACK.split()).err
+
+
+def test_a_new_image_for_a_service_with_a_volume_leaves_a_point_without_a_job(site):
+    site.run("compose up --wait --no-deps web", env={"WEB": "writes:2"})
+    site.cluster.sleep(10)
+    at_point, replaced = site.at_point(), present(site)
+    site.run(ROLL_BACK)
+    site.assert_returned(at_point, replaced)
+
+
+def test_a_volume_that_is_slow_to_copy_is_named_and_keeps_its_data(site, monkeypatch):
+    monkeypatch.setattr(point_copies, "SMALL", 1)
+    assert "no point to return to for shop_rows: its copy would take too" in site.update().err
+    rows = site.writes("shop_rows")
+    assert "shop_rows keeps its present data" in site.run(ROLL_BACK).err
+    assert site.writes("shop_rows")[: len(rows)] == rows
+    assert site.asides("shop_uploads")
+
+
+def test_a_file_can_ask_for_a_slow_copy(make_cluster, monkeypatch):
+    site = Returned(make_cluster(workers=1), rows_on="n2", db="return-point: true")
+    monkeypatch.setattr(point_copies, "SMALL", 1)
+    site.update()
+    assert set(site.at_point()) == set(VOLUMES)
+
+
+@pytest.mark.parametrize("setting", ["return-point: false", "backup: {pause: false}"])
+def test_a_file_can_forbid_the_pause(make_cluster, setting):
+    site = Returned(make_cluster(), db=setting)
+    assert "no point to return to for shop_rows" in site.update().err
+    assert set(site.at_point()) == {"shop_uploads"}
+
+
+def test_a_lack_of_room_fails_only_a_deployment_that_has_asked_for_the_point(site, monkeypatch):
+    monkeypatch.setattr(files, "free_space", returning(files.RESERVE))
+    assert "too little disk space" in site.update().err
+    assert site.point_folders() == []
+    site.write(site.file.read_text().replace("x-swarmlet: {}", "x-swarmlet: {return-point: true}"))
+    refused = site.cluster.run("compose", "up", "--wait")
+    assert "shop_rows has no point to return to" in error_of(refused)
+    assert site.images()["migrate"] == "completes:2"
+    site.cluster.until(lambda: site.running() == ["db", "web"])
+
+
+def test_if_one_volume_cannot_be_fetched_none_is_replaced(site):
+    site.update()
+    [lost] = (f / "shop_rows" for f in site.point_folders() if (f / "shop_rows").exists())
+    shutil.rmtree(lost)
+    running = {container["Id"] for container in site.containers()}
+    assert "no data was replaced" in site.run(ROLL_BACK, 9).err
+    site.cluster.sleep(60)
+    assert {container["Id"] for container in site.containers()} == running
+    assert site.asides("shop_uploads") == []
+    assert not any(g.requested or g.operations for g in site.cluster.world.view.volumes.ordered())
+
+
+def test_it_refuses_while_the_node_of_a_volume_is_down(site):
+    site.update()
+    take_down(site.cluster, "n2")
+    assert "which is down" in site.cluster.run(*ROLL_BACK.split()).err
+    assert site.phase() is None
+
+
+def test_a_point_goes_when_its_time_is_up(site, monkeypatch):
+    site.update()
+    monkeypatch.setattr("swarmlet.model.return_points.KEPT_FOR", min(KEPT_FOR, 60 * SECOND))
+    site.cluster.until(lambda: not (site.points() or site.point_folders()), 200)
+
+
+def test_a_point_goes_with_its_stack(site):
+    site.update()
+    site.run("compose down")
+    site.cluster.until(lambda: not (site.points() or site.point_folders()))
