@@ -104,6 +104,44 @@ def test_after_failed_corrections_the_data_returns_to_before_the_first_try(site)
         assert set(site.writes(volume)) & set(replaced[volume]) == set(at_point[volume])
 
 
+@pytest.mark.parametrize("way_out", ["compose rollback", "compose up --wait"])
+def test_the_point_before_failed_corrections_outlasts_a_return_of_the_program(site, way_out):
+    site.cluster.add_images("crashes:2", "crashes:3")
+    site.update(9, MIGRATION="crashes:1")
+    at_point = site.at_point()
+    for attempt in (2, 3):
+        site.update(9, MIGRATION=f"crashes:{attempt}")
+    site.run(way_out)
+    site.cluster.sleep(70)
+    replaced = present(site)
+    site.run(f"{ROLL_BACK} --to=1")
+    for volume in VOLUMES:
+        assert set(site.writes(volume)) & set(replaced[volume]) == set(at_point[volume])
+
+
+def test_a_rollback_finds_its_point_after_a_second_series_of_failures(site):
+    site.cluster.add_images("crashes:2", "crashes:3", "crashes:4")
+    site.update(9, MIGRATION="crashes:1")
+    site.run("compose rollback")
+    site.cluster.sleep(70)
+    for attempt in (2, 3, 4):
+        site.update(9, MIGRATION=f"crashes:{attempt}")
+    site.run("compose rollback")
+    site.cluster.sleep(70)
+    assert len(site.points()) == 4
+    assert "is back at version 3; with the data" in site.run(ROLL_BACK).err
+
+
+def test_a_return_that_has_replaced_nothing_does_not_hide_the_next_point(site):
+    site.cluster.add_images("completes:3")
+    site.update()
+    site.cluster.sleep(70)
+    shutil.rmtree(site.point_folders()[0])
+    assert "no data was replaced" in site.run(ROLL_BACK, 9).err
+    site.update(MIGRATION="completes:3")
+    assert "is back at version 2; with the data" in site.run(ROLL_BACK).err
+
+
 def test_a_later_point_does_not_stand_in_for_one_that_is_gone(site):
     site.cluster.add_images("completes:3", "completes:4")
     for number in (2, 3, 4):

@@ -1,10 +1,12 @@
 """Says which points are still of use, and which one belongs to a rollback."""
 
 from collections.abc import Iterator
+from itertools import groupby
 from typing import Final
 
 from swarmlet.control.stacks.points.draft import can_change_data, is_short_of_disk, mounts_data
 from swarmlet.errors import FailedPrecondition
+from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.return_points import PointState, ReturnPhase, ReturnPoint
 from swarmlet.model.specs import decode_spec
 from swarmlet.model.stacks import Deployment
@@ -37,10 +39,13 @@ def is_wanted(view: StoreView, point: ReturnPoint, now: Instant) -> bool:
     if now >= point.until or any(is_short_of_disk(view.node(node)) for node in point.nodes):
         return False
     with_point = [version for version in history if ready_point(view, version)]
-    # However many corrections fail, the data that fits the last good version stays.
-    proven = standing_of(view, point.stack).last_proven
-    after_proven = [version for version in with_point if version.number > proven]
-    return own in (*with_point[-NEWEST:], *after_proven[:1])
+    # The data that fits the last good version stays, also once the program has returned to it.
+    target = history[-1].returns_to or standing_of(view, point.stack).last_proven
+    after_target = [version for version in with_point if version.number > target]
+    # What a failed migration has damaged may be seen only when the stack runs again.
+    series = groupby(with_point, lambda version: version.state is DeploymentState.SUCCEEDED)
+    first_failures = [next(versions) for has_succeeded, versions in series if not has_succeeded]
+    return own in (*with_point[-NEWEST:], *after_target[:1], *first_failures[-1:])
 
 
 def point_for(view: StoreView, stack: str, target: int) -> ReturnPoint:
@@ -72,7 +77,8 @@ def _may_have_changed_data(version: Deployment) -> bool:
     writes = [(old, new) for old, new in specs if new]
     # A renamed service is a new one, and may have brought a new program to the old volume.
     has_new_writer = any(old is None and mounts_data(new) for old, new in writes)
-    return bool(version.data) or has_new_writer or can_change_data(writes)
+    has_returned_data = version.data is not None and version.data.has_replaced_data
+    return has_returned_data or has_new_writer or can_change_data(writes)
 
 
 def abandoned_restores(view: StoreView) -> Iterator[VolumeGroup]:
