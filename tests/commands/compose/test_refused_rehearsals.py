@@ -49,7 +49,7 @@ def test_a_rehearsal_needs_a_well_formed_id_that_no_other_has(site):
 def test_no_rehearsal_begins_while_a_deployment_may_be_changing_the_data(site):
     site.cluster.start("compose", "up", "--wait", env={"MIGRATION": "app:1"})
     site.cluster.until(lambda: "migrate" in site.running())
-    with pytest.raises(AssertionError, match="409.*has come first"):
+    with pytest.raises(AssertionError, match=r"409.*has come first"):
         site.cluster.post(REHEARSALS, request())
     assert site.phase() is None
 
