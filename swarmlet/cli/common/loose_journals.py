@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable
 from contextlib import suppress
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.services import list_services
+from swarmlet.cli.common.services import list_services, list_stack_services
 from swarmlet.client.typed import ask_if_supported
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.anonymous_files import LIST_JOURNALS, JournalQuery
@@ -30,6 +30,11 @@ def warn_of_loose_journals(app: App, specs: Iterable[ServiceSpec], *, node_id: s
 def warn_of_journals_on_node(app: App, node_id: str) -> None:
     with suppress(SwarmletError):
         warn_of_loose_journals(app, (each.spec for each in list_services(app)), node_id=node_id)
+
+
+def warn_of_journals_of_stack(app: App, stack: str) -> None:
+    with suppress(SwarmletError):
+        warn_of_loose_journals(app, (each.spec for each in list_stack_services(app, stack)))
 
 
 def warn_of_journals_of_volumes(app: App, volumes: Collection[str]) -> None:

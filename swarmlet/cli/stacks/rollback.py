@@ -6,6 +6,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.diff import show_fields
+from swarmlet.cli.common.loose_journals import warn_of_journals_of_stack
 from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT, YES, F
 from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.services import advised_command
@@ -104,6 +105,8 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
     """Roll a stack back, or only show the steps, as the options say. Raises SwarmletError."""
     limit = parse_timeout(timeout)
     dry = how["dry_run"] or how["diff"]
+    # Before the question: a journal is neither in the point nor in the data that is set aside.
+    warn_of_journals_of_stack(app, stack)
     with if_route_is_unknown(no_history()):
         if how["with_data"]:
             plan = _request_with_data(app, stack, to, dry=dry, assume_yes=how["yes"])

@@ -465,6 +465,17 @@ class TestAFileThatIsMountedAlone:
         warned = shop.cluster.run(*line.replace("VOLUME", volume).split()).err
         assert "its journal /db/app.db-wal" in warned
 
+    @pytest.mark.parametrize("flags", ["", "--with-data"])
+    def test_has_its_journal_named_before_a_rollback(self, shop, compose, monkeypatch, flags):
+        write(shop, volumes=[self.FILE])
+        compose("up -d")
+        self.edit(shop)
+        compose("up -d")
+        monkeypatch.setattr(loose_journals, "has_file", lambda _, path: path == "/db/app.db-wal")
+        running(shop)["Mounts"].append({"Name": "", "Destination": "/db/app.db", "RW": True})
+        warned = shop.cluster.run("compose", "rollback", "--dry-run", *flags.split()).err
+        assert "its journal /db/app.db-wal" in warned
+
     def test_is_not_rolled_back_under_it(self, shop, compose):
         write(shop, volumes=[self.FILE])
         compose("up -d")
