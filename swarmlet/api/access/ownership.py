@@ -16,6 +16,7 @@ from swarmlet.model.naming import STACK_LABEL, VERSION_LABEL
 from swarmlet.model.objects import Secret
 from swarmlet.model.specs import stack_of
 from swarmlet.model.stack_plans import Plan
+from swarmlet.model.stack_rehearsals import copy_name
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state import commands
@@ -157,6 +158,12 @@ def require_own_stack(caller: Caller, stack: str) -> None:
     """Raise NotAllowed unless a stack is the caller's, whether or not it exists."""
     if caller.sees_stack(stack):
         return
+    original = stack.rpartition("_")[0]
+    if stack == copy_name(original) and caller.has_stack(original):
+        raise NotAllowed(
+            f"only an admin can change stack {stack[:80]}, in which {original[:80]} is rehearsed",
+            advice="a copy goes by itself, or at the next swarmlet compose up --rehearse --replace",
+        )
     if stack_patterns.is_near_miss(caller.stacks, stack):
         raise NotAllowed(
             f"stack {stack[:80]} is none of the {caller.describe_stacks()} of client {caller.name}",

@@ -30,7 +30,7 @@ from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.grants import Changes
 from swarmlet.model.api.volumes import LIST_VOLUMES, VolumeListQuery
 from swarmlet.model.hooks import PRE_STOP, hooks_of
-from swarmlet.model.naming import STACK_LABEL
+from swarmlet.model.naming import COPY_OF_LABEL, STACK_LABEL
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.specs import Mount, ServiceSpec
 from swarmlet.model.stack_plans import Cleanup
@@ -132,10 +132,13 @@ def down(app: App, /, names: tuple[str, ...], **how: Unpack[_DownOptions]) -> No
     remove(app, project.name, _prepare(app, project, choice), Waiting(), look_again)
     for volume in sorted(_listed_volumes(app) & {*choice.volumes}) if choice.volumes else ():
         app.warn(f"volume {volume} stays, since {project.name} did not create it")
+    specs = {name: project.deployed[name].details.spec for name in choice.leaving}
+    # The data of a rehearsal's copy goes with it.
+    lasting = {name: spec for name, spec in specs.items() if COPY_OF_LABEL not in spec.labels}
     if how["volumes"]:
-        _name_kept_folders(app, [project.deployed[name].details.spec for name in choice.leaving])
+        _name_kept_folders(app, lasting.values())
     else:
-        _name_absent_data(app, project, choice.leaving)
+        _name_absent_data(app, project, lasting)
     staying = [name for name in project.deployed if name not in choice.leaving]
     if staying and not names:
         app.note(f"still deployed: {', '.join(staying)}; add --profile, or --remove-orphans")

@@ -261,6 +261,13 @@ def test_a_real_stack_with_the_copys_name_is_never_taken_for_one(site):
         assert f"needs the name {COPY}" in site.rehearse(status=1).err
 
 
+def test_down_on_the_copy_offers_no_data_that_goes_with_it(site):
+    site.write(FILE.replace('"data:/data"', '"./data:/data"'))
+    site.run("compose up --wait")
+    site.rehearse("--keep")
+    assert "mounted folders" not in site.run(f"compose -p {COPY} down").err
+
+
 def test_down_on_the_copy_spares_production(site):
     site.write(FILE.replace("data: {}", "data: {name: shop_data}"))
     with site.untouched():
@@ -437,6 +444,12 @@ class TestDeployer:
         assert "ann@" in site.rehearse(status=9, caller=DEPLOYER).err
         limited = replace(DEPLOYER, deploy_only=True)
         assert "ann@" not in site.rehearse(status=9, caller=limited).err
+
+    def test_it_is_not_sent_to_ask_for_the_copy_as_a_stack(self, site):
+        site.rehearse("--keep", caller=DEPLOYER)
+        refused = site.run(f"compose -p {COPY} down", 7, caller=DEPLOYER).err
+        assert "--stack-add" not in refused
+        assert "up --rehearse --replace" in refused
 
     def test_it_cannot_end_an_admins_rehearsal(self, site):
         site.rehearse("--keep")
