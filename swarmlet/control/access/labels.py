@@ -17,6 +17,7 @@ from swarmlet.model.labels import Label, Place
 from swarmlet.model.naming import AS_COMPOSE_LABEL, IMAGE_LABEL, STACK_LABEL, VERSION_LABEL
 from swarmlet.model.network_policies import labels as network_policy
 from swarmlet.model.network_policies.labels import PolicyPeer
+from swarmlet.model.return_points import RETURN_POINT
 from swarmlet.model.service_labels import PREFIX
 from swarmlet.model.specs import stack_of
 from swarmlet.model.volumes import labels as volume_labels
@@ -196,6 +197,7 @@ RULES: Final[Mapping[str, LabelRule]] = {
     **_same_rule_for(_own_volumes, "swarmlet.volumes.", "failover-after max-age"),
     **_same_rule_for(_own_volumes, "swarmlet.backup.", "schedule command pause keep"),
     **_same_rule_for(_own_volumes, "swarmlet.backup.", "verify verify-command"),
+    RETURN_POINT.name: _own_volumes,
     volume_labels.REPOSITORY.name: _backup_place,
     volume_labels.SECRET.name: _backup_secret,
     runtimes.RUNTIME.name: _runtime_denials,
