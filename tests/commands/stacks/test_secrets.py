@@ -110,7 +110,7 @@ def test_deploy_adopts_objects_that_a_concurrent_deploy_created(shop, text):
         command.resume()
         assert shop.cluster.finish(command).status == 0, command.err
     assert "created" not in command.err
-    assert "service shop_web  unchanged" in command.err
+    assert "shop: 1 service converged" in command.err
 
 
 def test_unreadable_secret_data_fails_before_anything_is_created(shop, key):
