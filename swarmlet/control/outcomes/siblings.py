@@ -51,7 +51,11 @@ def _was_at_work(owner: Service, task: Task, at: Instant) -> bool:
 
     Otherwise its end would fail the services that have only been crashing for lack of it.
     """
-    if task.status.state is not TaskState.COMPLETE or task.ended_at + PATIENCE <= at:
+    return _has_done_its_work(owner, task) and task.ended_at + PATIENCE > at
+
+
+def _has_done_its_work(owner: Service, task: Task) -> bool:
+    if task.status.state is not TaskState.COMPLETE:
         return False
     return owner.spec.is_job or not restart.should_restart(restart_policy(task.spec), task)
 
@@ -239,7 +243,10 @@ def _absences_of(view: StoreView, service: Service) -> Iterator[Absence]:
     if began_at and serving_since:
         yield Absence(began_at, Instant(max(began_at, serving_since) + settling))
     elif began_at and not service.spec.is_job:
-        yield Absence(began_at)
+        # Each ``up`` runs a finished container again. It would be missed for ever afterwards.
+        last = restart.newest_attempt(t for t in tasks if t.spec_version == service.spec_version)
+        if last is None or last.status.stopped_by_hand or not _has_done_its_work(service, last):
+            yield Absence(began_at)
 
 
 def _taken_away_at(view: StoreView, service: Service, task: Task) -> Instant:

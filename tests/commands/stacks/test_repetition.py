@@ -141,6 +141,15 @@ def test_a_rollback_tries_the_service_for_which_a_later_version_was_blamed(shop,
     assert (shop.running_images("api"), shop.running_images("web")) == (["app:2"], expected)
 
 
+def test_a_container_that_has_run_again_and_finished_excuses_no_crash_loop(shop):
+    services = GOOD["services"] | {"init": {"image": "completes:1"}}
+    for more in ({}, FILE["services"], FILE["services"] | {"api": {"image": "app:3"}}):
+        shop.write({"services": services | more})
+        shop.run(UP)
+    with crashing(shop):
+        assert "shop_web" in shop.history()[0]["Message"]
+
+
 def test_a_rollback_skips_a_crashing_version_that_was_redeployed_with_atomic(shop, crashes):
     for _ in range(2):
         assert "after 10m" not in shop.deploy(FILE, "--atomic", status=9).err
