@@ -348,7 +348,7 @@ def _late_failures(
             skipped = changed_later | (written - unproven)
         if deployment.state is DeploymentState.SUCCEEDED and not deployment.is_rollback:
             failure = verdict.late_failure(view, deployment, skipped)
-            if failure := failure or verdict.late_breakage(view, stack, deployment):
+            if failure := failure or verdict.late_breakage(view, stack, deployment, skipped):
                 yield _fail_command(stack, deployment, failure)
         if not view.supports(capabilities.LATE_FAILURES):
             return

@@ -141,12 +141,17 @@ def late_failure(
     return None
 
 
-def late_breakage(view: StoreView, stack: str, deployment: Deployment) -> Verdict | None:
+def late_breakage(
+    view: StoreView, stack: str, deployment: Deployment, skipped: Container[str]
+) -> Verdict | None:
     """The failure, if any, of an unproven service that has begun to crash after this deployment.
 
     The deployment is its excuse. Otherwise the history would show a success for both of them.
+    ``skipped`` is as for :func:`late_failure`: a later migration's failure is not this one's.
     """
     for service in stack_services(view, stack):
+        if service.spec.name in skipped:
+            continue
         outcome = view.outcomes.get(service.id)
         if outcome is None or outcome.spec_version != service.spec_version:
             continue

@@ -287,3 +287,17 @@ def test_a_point_goes_with_its_stack(site):
     site.update()
     site.run("compose down")
     site.cluster.until(lambda: not (site.points() or site.point_folders()))
+
+
+@pytest.mark.parametrize("seconds_between", [0, 70])
+def test_a_failed_migration_leaves_the_version_before_it_as_the_one_to_return_to(
+    make_cluster, seconds_between
+):
+    shop = Returned(make_cluster())
+    shop.update()
+    shop.cluster.sleep(seconds_between)
+    shop.update(9, MIGRATION="crashes:1")
+    shop.cluster.sleep(20)
+    assert [entry["State"] for entry in shop.history()] == ["failed", "succeeded", "succeeded"]
+    assert "back at version 2" in shop.run(ROLL_BACK).err
+    assert shop.images()["web"] == NEW["WEB"]
