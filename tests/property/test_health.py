@@ -115,7 +115,9 @@ def compare(world: World) -> None:
     details = decode(shown, ApiService)
     now = parse_progress(details)
     older = decode(shown | {"Health": shown["Health"] | {"Verdict": None}}, ApiService)
-    assert parse_progress(older).failed == now.failed
+    # Older managers fail a service by a task that its running update is about to replace.
+    if now.failed or not service.is_updating:
+        assert parse_progress(older).failed == now.failed
     assert parse_progress(older).rolled_back == now.rolled_back
     row = board.service_row(service, result_of(health.evaluate_health(world.store, service)))
     no_tasks = ClusterModel()  # the dashboard needs none for its answer
