@@ -1,12 +1,9 @@
 """Says which points are still of use, and which one belongs to a rollback."""
 
 from collections.abc import Iterator
-from itertools import groupby
-from typing import Final
 
 from swarmlet.control.stacks.points.draft import can_change_data, is_short_of_disk, mounts_data
 from swarmlet.errors import FailedPrecondition
-from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.return_points import PointState, ReturnPhase, ReturnPoint
 from swarmlet.model.specs import decode_spec
 from swarmlet.model.stacks import Deployment
@@ -15,11 +12,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state.plans import running_plan
 from swarmlet.state.stacks.deployments import is_removed
 from swarmlet.state.stacks.return_points import ready_point, returning
-from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.store import StoreView
-
-#: So many of a stack's newest points stay, so that a busy pipeline fills no disk.
-NEWEST: Final = 2
 
 
 def is_wanted(view: StoreView, point: ReturnPoint, now: Instant) -> bool:
@@ -36,16 +29,9 @@ def is_wanted(view: StoreView, point: ReturnPoint, now: Instant) -> bool:
     running = returning(view, point.stack)
     if running and running.data in returns:
         return True
-    if now >= point.until or any(is_short_of_disk(view.node(node)) for node in point.nodes):
-        return False
-    with_point = [version for version in history if ready_point(view, version)]
-    # The data that fits the last good version stays, also once the program has returned to it.
-    target = history[-1].returns_to or standing_of(view, point.stack).last_proven
-    after_target = [version for version in with_point if version.number > target]
-    # What a failed migration has damaged may be seen only when the stack runs again.
-    series = groupby(with_point, lambda version: version.state is DeploymentState.SUCCEEDED)
-    first_failures = [next(versions) for has_succeeded, versions in series if not has_succeeded]
-    return own in (*with_point[-NEWEST:], *after_target[:1], *first_failures[-1:])
+    # No record tells which deployment has damaged the data, so each point keeps its stated time.
+    is_in_the_way = any(is_short_of_disk(view.node(node)) for node in point.nodes)
+    return now < point.until and not is_in_the_way
 
 
 def point_for(view: StoreView, stack: str, target: int) -> ReturnPoint:
