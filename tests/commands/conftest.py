@@ -13,7 +13,8 @@ from tests.commands.polls import rare_polls  # noqa: F401 - a fixture
 def make_cluster(tmp_path, monkeypatch):
     """Form the test's cluster, as in ``make_cluster(managers=3, workers=1, spare=1)``.
 
-    Commands run in ``tmp_path``.
+    Commands run in ``tmp_path``. Patch what the simulation replaces only in a ``with`` block:
+    ``monkeypatch`` ends after the cluster, and would put the stand-in back for all later tests.
     """
     monkeypatch.chdir(tmp_path)
     with ExitStack() as stack:

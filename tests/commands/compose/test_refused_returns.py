@@ -155,8 +155,8 @@ def test_a_volume_whose_clone_fails_is_left_out_of_the_point(make_cluster, monke
         raise OSError("no reflinks here")
 
     site = Returned(make_cluster(workers=1), rows_on="n2")
-    monkeypatch.setattr(FolderCloner, "finish", fail)
-    with data_kept(site):
+    with monkeypatch.context() as failing, data_kept(site):
+        failing.setattr(FolderCloner, "finish", fail)
         assert "for shop_uploads: its files could not be cloned" in site.update().err
     assert set(site.at_point()) == {"shop_rows"}
     assert site.running() == ["db", "web"]

@@ -97,7 +97,7 @@ def test_after_failed_corrections_the_data_returns_to_before_the_first_try(site)
     at_point = site.at_point()
     for attempt in (2, 3, 4):
         site.update(9, MIGRATION=f"crashes:{attempt}")
-    assert len(site.points()) == 3
+    assert len(site.points()) == 4
     replaced = present(site)
     site.run(ROLL_BACK)
     for volume in VOLUMES:
@@ -142,12 +142,26 @@ def test_a_return_that_has_replaced_nothing_does_not_hide_the_next_point(site):
     assert "is back at version 2; with the data" in site.run(ROLL_BACK).err
 
 
-def test_a_later_point_does_not_stand_in_for_one_that_is_gone(site):
+def test_a_point_keeps_its_time_however_many_deployments_succeed_after_it(site):
     site.cluster.add_images("completes:3", "completes:4")
-    for number in (2, 3, 4):
+    site.update()
+    at_point = site.at_point()
+    for number in (3, 4):
         site.update(MIGRATION=f"completes:{number}")
         site.cluster.sleep(70)
-    assert len(site.points()) == 2
+    replaced = present(site)
+    site.run(f"{ROLL_BACK} --to=1")
+    for volume in VOLUMES:
+        assert set(site.writes(volume)) & set(replaced[volume]) == set(at_point[volume])
+
+
+def test_a_later_point_does_not_stand_in_for_one_that_is_gone(site, monkeypatch):
+    site.cluster.add_images("completes:3")
+    monkeypatch.setattr("swarmlet.model.return_points.KEPT_FOR", 120 * SECOND)
+    site.update()
+    site.cluster.sleep(70)
+    site.update(MIGRATION="completes:3")
+    site.cluster.until(lambda: len(site.points()) == 1, 120)
     with site.unchanged():
         refused = site.cluster.run(*ROLL_BACK.split(), "--to=1")
     assert "no point from before version 2" in refused.err
@@ -248,11 +262,13 @@ def test_a_file_can_forbid_the_pause(make_cluster, setting):
 
 
 def test_a_lack_of_room_fails_only_a_deployment_that_has_asked_for_the_point(site, monkeypatch):
-    monkeypatch.setattr(files, "free_space", returning(files.RESERVE))
-    assert "too little disk space" in site.update().err
-    assert site.point_folders() == []
-    site.write(site.file.read_text().replace("x-swarmlet: {}", "x-swarmlet: {return-point: true}"))
-    refused = site.cluster.run("compose", "up", "--wait")
+    asking = site.file.read_text().replace("x-swarmlet: {}", "x-swarmlet: {return-point: true}")
+    with monkeypatch.context() as full:
+        full.setattr(files, "free_space", returning(files.RESERVE))
+        assert "too little disk space" in site.update().err
+        assert site.point_folders() == []
+        site.write(asking)
+        refused = site.cluster.run("compose", "up", "--wait")
     assert "shop_rows has no point to return to" in error_of(refused)
     assert site.images()["migrate"] == "completes:2"
     site.cluster.until(lambda: site.running() == ["db", "web"])
