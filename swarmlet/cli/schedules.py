@@ -158,7 +158,7 @@ def _has_log(record: LoggedRun) -> bool:
 
 def _print_log(app: App, record: LoggedRun) -> None:
     if not _has_log(record):
-        app.note("the log is stored when the run has ended; until then use swarmlet service logs")
+        app.note("the log is stored when the run has ended; until then use swarmlet logs")
     for line in (record.log or "").splitlines():
         app.out(one_line(line))
 

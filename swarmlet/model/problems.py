@@ -165,7 +165,7 @@ _KINDS: Final = {
         "0.3", _OUTAGE, "a route of service {} is not served", _WHY
     ),
     ProblemKind.ROUTE_FAILING: _Declared(
-        "0.4", _DEGRADED, "{} answers with errors", "swarmlet service logs {}"
+        "0.4", _DEGRADED, "{} answers with errors", "swarmlet logs {}"
     ),
     ProblemKind.SERVICE_UNREACHABLE: _Declared(
         "0.4", _DEGRADED, "some clients cannot reach {}", "swarmlet network doctor"

@@ -7,7 +7,7 @@ from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.specs import ServiceSpec
 
 #: The verbs of ``stack`` that ``compose`` calls otherwise.
-_IN_COMPOSE: Final = {"rm": "down"}
+_IN_COMPOSE: Final = {"rm": "down", "services": "ps"}
 
 
 def is_compose_project(deployed: Iterable[ServiceSpec]) -> bool:
@@ -26,3 +26,13 @@ def stack_command(stack: str, deployed: Iterable[ServiceSpec], words: str) -> st
     if is_compose_project(deployed):
         return f"swarmlet compose -p {stack} {_IN_COMPOSE.get(words, words)}"
     return f"swarmlet stack {words} {stack}"
+
+
+def change_advice(spec: ServiceSpec, options: str, keys: str) -> str:
+    """How to change a service: by ``options`` of ``service update``, or by ``keys`` in its file.
+
+    The next ``up`` of a Compose project would undo a change by hand.
+    """
+    if is_compose_project([spec]):
+        return f"set {keys} for {spec.name} in its Compose file, then: swarmlet compose up -d"
+    return f"swarmlet service update {options} {spec.name}"

@@ -71,6 +71,13 @@ def leaking(cluster):
     return cluster
 
 
+def test_a_compose_project_is_advised_to_set_the_limit_in_its_file(leaking):
+    leaking.create(service_spec("app", "serves:1") | {"Labels": {AS_COMPOSE_LABEL: "true"}})
+    out = status_with(leaking, "node n1 was short of memory because of app")
+    assert "set mem_limit for app in its Compose file" in out
+    assert "service update" not in out
+
+
 def test_the_leaking_task_is_ended_and_status_names_it(leaking):
     leaking.create(service_spec("app", "serves:1"))
     out = status_with(leaking, "node n1 was short of memory because of app")

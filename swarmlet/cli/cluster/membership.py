@@ -197,7 +197,7 @@ def print_new_cluster(app: App, node_id: str) -> None:
     app.note("\nTo add a worker, run on the other machine:\n")
     app.out(f"    sudo {worker}" if app.is_terminal() else worker)
     app.note("\nTo add a manager:  swarmlet join-token manager")
-    app.note("Next:              swarmlet stack deploy -c stack.yml demo")
+    app.note("Next:              swarmlet compose up --wait")
 
 
 def _is_local_address(host: str) -> bool:

@@ -15,6 +15,7 @@ from swarmlet.cli.app import App
 from swarmlet.cli.common.output import print_warnings
 from swarmlet.cli.common.polling import poll, retry_on_conflict
 from swarmlet.cli.common.services import (
+    advised_command,
     fetch_service,
     list_stack_services,
     set_stopped,
@@ -243,7 +244,7 @@ class RecordedDeployment:
         if record is not None and record.state == DeploymentState.SUPERSEDED:
             self._app.warn(
                 f"somebody else changed {self.stack} during this deployment, so it may have "
-                f"services of both; see swarmlet stack history {self.stack}"
+                f"services of both; see {advised_command(self._app, self.stack, 'history')}"
             )
 
     def _confirm(self, state: ReportedState) -> bool:

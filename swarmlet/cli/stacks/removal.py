@@ -6,6 +6,7 @@ from typing import NamedTuple
 from swarmlet.cli.app import App
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import poll
+from swarmlet.cli.common.services import advised_command
 from swarmlet.cli.errors import DidNotConverge, PartialFailure
 from swarmlet.cli.stacks import older_removal
 from swarmlet.cli.stacks.data import volume_advice
@@ -73,7 +74,7 @@ def remove(
     with going_on_alone(app, turn):
         last = _follow(app, turn, first, asked, detach=waiting.detach)
     if last.failure is not None:
-        raise _error_of(stack, asked.cleanup, last.failure, last.stopping)
+        raise _error_of(app, stack, asked.cleanup, last.failure, last.stopping)
     if asked.cleanup.is_whole and turn.has_stored_dotenv:
         app.note(
             f"the cluster keeps the .env of {stack} for its next deployment; "
@@ -105,7 +106,9 @@ def _follow(
         progress = next(reports)
 
 
-def _error_of(stack: str, cleanup: Cleanup, failure: FailureReport, stopping: int) -> SwarmletError:
+def _error_of(
+    app: App, stack: str, cleanup: Cleanup, failure: FailureReport, stopping: int
+) -> SwarmletError:
     if failure.cause == FailureCause.REFUSED:
         return REFUSALS.get(failure.code, FailedPrecondition)(failure.message)
     if failure.cause == FailureCause.VOLUMES:
@@ -115,5 +118,5 @@ def _error_of(stack: str, cleanup: Cleanup, failure: FailureReport, stopping: in
         return DidNotConverge(f"{stack} still has {stopping} tasks", advice="swarmlet task ls")
     return DidNotConverge(
         f"this removal of {stack} did not run to its end: {failure.message}",
-        advice=f"swarmlet stack services {stack} shows what is left",
+        advice=f"{advised_command(app, stack, 'services')} shows what is left",
     )

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
 from swarmlet.cli.common.polling import ATTEMPTS, poll
+from swarmlet.cli.common.services import advised_command
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.interruption import interrupted_by_sigterm
 from swarmlet.cli.stacks.uploads import send_excess
@@ -164,8 +165,11 @@ class Turn:
         self._leave_line()
         raise DidNotConverge(
             f"others keep changing {self.stack}; nothing was changed by this command",
-            advice=f"swarmlet stack history {self.stack} shows who; then repeat the command",
+            advice=f"{self._history()} shows who; then repeat the command",
         )
+
+    def _history(self) -> str:
+        return advised_command(self._app, self.stack, "history")
 
     def _send(self, route: TypedRoute[Request, Reply], request: Request) -> Reply | None:
         """Hand a plan to the leader, and return the answer; None if somebody else was first.
@@ -211,7 +215,7 @@ class Turn:
                 raise DidNotConverge(
                     f"this {self.kind} of {self.stack} did not begin; nothing was changed by it",
                     why=progress.failure.message if progress.failure else "",
-                    advice=f"see swarmlet stack history {self.stack}, then repeat the command",
+                    advice=f"see {self._history()}, then repeat the command",
                 )
             self.ahead = progress.ahead
             if not self.ahead:

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 from swarmlet.cli.app import App
 from swarmlet.cli.common.output import print_notices
 from swarmlet.cli.common.polling import poll
+from swarmlet.cli.common.services import advised_command
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.interruption import interrupted_by_sigterm
 from swarmlet.cli.service import wait
@@ -200,7 +201,7 @@ class PlanWatcher:
         if failure.cause in {FailureCause.CANCELLED, FailureCause.OVERTAKEN}:
             return DidNotConverge(
                 f"this {turn.kind} of {turn.stack} did not run to its end: {failure.message}",
-                advice=f"see swarmlet stack history {turn.stack}",
+                advice=f"see {advised_command(self._app, turn.stack, 'history')}",
             )
         error = self._service_error(failure)
         trouble = self._trouble_of(failure.service)

@@ -30,6 +30,7 @@ from swarmlet.model.problems import (
 from swarmlet.model.publish_addresses import OVERRIDE
 from swarmlet.model.quantities import format_age, format_bytes
 from swarmlet.model.specs import Role, stack_of
+from swarmlet.model.stack_dialect import change_advice
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.state.stopping import is_stopped
@@ -123,7 +124,12 @@ def log_problems(
                 f"{format_age(left)}"
             )
             problem = service_problem(ProblemKind.LOG_UNLIMITED, service, reason)
-            yield replace(problem, id=ident, node_ids=(node.id,))
+            advice = change_advice(
+                service.spec,
+                "--log-driver json-file --log-opt max-size=10m",
+                "logging: {driver: json-file, options: {max-size: 10m}}",
+            )
+            yield replace(problem, id=ident, node_ids=(node.id,), advice=advice)
 
 
 def memory_problems(
@@ -144,7 +150,8 @@ def memory_problems(
             reason = f"{slot_name(task)} {cause}; its main process still runs"
             problem = service_problem(ProblemKind.OUT_OF_MEMORY, service, reason, at)
             # Another task may have taken the memory, and a limit would only harm this one more.
-            yield problem if limit else replace(problem, advice="swarmlet stats --since 1h")
+            advice = change_advice(service.spec, "--limit-memory SIZE", "a higher mem_limit")
+            yield replace(problem, advice=advice if limit else "swarmlet stats --since 1h")
 
 
 def image_problems(view: StoreView, node: Node, lost: frozenset[str]) -> Iterator[ClusterProblem]:

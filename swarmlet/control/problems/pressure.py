@@ -10,9 +10,13 @@ from swarmlet.model.objects import Node
 from swarmlet.model.paths import name_some
 from swarmlet.model.pressure import Shortage, Supply, SupplyHolder
 from swarmlet.model.problems import SHORTAGE_KINDS, ClusterProblem, ProblemKind, Severity
+from swarmlet.model.stack_dialect import change_advice
 from swarmlet.state.store import StoreView
 
-_LIMITS: Final = {Supply.MEMORY: "--limit-memory SIZE", Supply.PROCESSES: "--limit-pids COUNT"}
+_LIMITS: Final = {
+    Supply.MEMORY: ("--limit-memory SIZE", "mem_limit"),
+    Supply.PROCESSES: ("--limit-pids COUNT", "pids_limit"),
+}
 
 
 def shortage_problems(
@@ -28,13 +32,13 @@ def shortage_problems(
         ended = existing(reported.ended)
         shortage = replace(reported, ended=ended, cleared=existing(reported.cleared))
         if shortage.culprit is None or existing([shortage.culprit]):
-            problems.append(_problem(node, shortage))
+            problems.append(_problem(view, node, shortage))
         elif shortage.is_present:
-            problems.append(_problem(node, replace(shortage, culprit=None)))
+            problems.append(_problem(view, node, replace(shortage, culprit=None)))
     return {problem.kind: problem for problem in sorted(problems, key=lambda p: p.severity)}
 
 
-def _problem(node: Node, shortage: Shortage) -> ClusterProblem:
+def _problem(view: StoreView, node: Node, shortage: Shortage) -> ClusterProblem:
     name = node.display_name
     supply = shortage.supply
     culprit = shortage.culprit
@@ -45,8 +49,8 @@ def _problem(node: Node, shortage: Shortage) -> ClusterProblem:
         headline += f" because of {culprit.service}"
     if supply.is_on_disk:
         advice = f"swarmlet system df -v {name}"
-    elif culprit:
-        advice = f"swarmlet service update {_LIMITS[supply]} {culprit.service}"
+    elif culprit and (service := view.service_by_name(culprit.service)):
+        advice = change_advice(service.spec, *_LIMITS[supply])
     else:
         advice = "swarmlet stats --since 1h"
     return replace(problem, headline=headline, advice=advice, severity=_severity(shortage))

@@ -54,7 +54,7 @@ def stack_work(view: StoreView, stack: str, now: Instant, *, since: int) -> Iter
         ended_plan = ended_plans.get(ident)
         version = versions.get(ident)
         if ended_plan:
-            work = _with_plan_end(work, ended_plan)
+            work = _with_plan_end(view, work, ended_plan)
         if version and not _has_last_word(ended_plan, version):
             work = _with_version(view, work, version)
         if remainder and remainder.id == ident:
@@ -137,7 +137,7 @@ def _open_plan(view: StoreView, stack: str, plan: Plan, now: Instant) -> Work:
     return replace(work, overdue_at=_overdue_at(plan.began_at, plan.timeout))
 
 
-def _with_plan_end(work: Work, plan: Plan) -> Work:
+def _with_plan_end(view: StoreView, work: Work, plan: Plan) -> Work:
     failure = plan.failure
     if not plan.steps and plan.cleanup is None and (failure or plan.changes_nothing):
         # It has only stood in line, or passed it. As the newest work, it would hide how the one
@@ -147,11 +147,15 @@ def _with_plan_end(work: Work, plan: Plan) -> Work:
         return replace(work, state=WorkState.SUCCEEDED)
     by_somebody = failure.cause in {FailureCause.CANCELLED, FailureCause.OVERTAKEN}
     work = replace(work, was_overtaken=by_somebody)
-    return _failed(work, failure.plain_message or failure.message, failure.service)
+    return _failed(view, work, failure.plain_message or failure.message, failure.service)
 
 
-def _failed(work: Work, reason: str, service: str = "") -> Work:
-    advice = f"swarmlet service why {service}" if service else f"swarmlet stack history {work.name}"
+def _failed(view: StoreView, work: Work, reason: str, service: str = "") -> Work:
+    advice = (
+        f"swarmlet service why {service}"
+        if service
+        else advised_command(view, work.name, "history")
+    )
     return replace(
         work, state=WorkState.FAILED, details=reason, advice=advice, failed_service=service
     )
@@ -167,14 +171,16 @@ def _with_version(view: StoreView, work: Work, version: Deployment) -> Work:
     """
     if version.state is DeploymentState.FAILED:
         reason = version.plain_message or version.message
-        work = _failed(replace(work, ended_at=version.ended_at), reason, version.failed_service)
+        work = _failed(
+            view, replace(work, ended_at=version.ended_at), reason, version.failed_service
+        )
         return _with_undoing(view, work, version) if version.atomic else work
     if work.state == WorkState.FAILED:
         return work
     if version.state is DeploymentState.SUPERSEDED:
         work = replace(work, was_overtaken=True)
         return _failed(
-            work, version.message or "the stack was changed again before all services ran"
+            view, work, version.message or "the stack was changed again before all services ran"
         )
     if version.state.is_open:
         return _open_version(view, work, version)

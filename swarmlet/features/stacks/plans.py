@@ -57,7 +57,12 @@ from swarmlet.model.volumes.service_mounts import ServiceMounts
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import BeginPlan, EndPlan, JoinLine
 from swarmlet.state.plans import find_plan, open_plans
-from swarmlet.state.stacks.deployments import latest, service_versions, stack_services
+from swarmlet.state.stacks.deployments import (
+    advised_command,
+    latest,
+    service_versions,
+    stack_services,
+)
 from swarmlet.state.store import StoreView
 
 #: Seconds for which a handover waits for the end of its plan. One that changes nothing ends sooner,
@@ -164,7 +169,7 @@ async def begin_plan(call: ApiCall, request: PlanRequest) -> PlanProgress:
         raise FailedPrecondition(
             f"{later.author.name} began a {later.kind} of {stack} later than this command, and "
             "was first; nothing was changed, since that would undo it",
-            advice=f"see swarmlet stack history {stack}; to undo it, repeat the command",
+            advice=f"see {advised_command(view, stack, 'history')}; to undo it, repeat the command",
         )
     command = BeginPlan(
         stack=stack,
@@ -281,9 +286,12 @@ def _require_new_id(call: ApiCall, view: StoreView) -> None:
 
 def _find(call: ApiCall) -> Plan:
     stack, ident = call.params["name"], call.params["id"]
-    if plan := find_plan(call.backend.view(), stack, ident):
+    view = call.backend.view()
+    if plan := find_plan(view, stack, ident):
         return plan
-    raise NotFound(f"stack {stack} has no plan {ident}", advice=f"swarmlet stack history {stack}")
+    raise NotFound(
+        f"stack {stack} has no plan {ident}", advice=advised_command(view, stack, "history")
+    )
 
 
 # --- reports --------------------------------------------------------------------------------------

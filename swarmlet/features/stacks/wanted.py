@@ -47,7 +47,7 @@ from swarmlet.model.stack_planning.updates import ServiceUpdate, typed
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.plans import find_plan, running_plan
-from swarmlet.state.stacks.deployments import service_versions, stack_services
+from swarmlet.state.stacks.deployments import advised_command, service_versions, stack_services
 from swarmlet.state.store import StoreView
 
 _Wanted = TypeVar("_Wanted", bound=WantedStack)
@@ -175,9 +175,10 @@ async def _resolved(call: ApiCall, wanted: _Wanted) -> _Wanted:
     if len({each.spec["Name"] for each in resolved}) < len(resolved):
         raise InvalidInput("Services: two services have the same name")
     if not resolved and wanted.prune and not wanted.spared:
+        removal = advised_command(call.backend.view(), call.params["name"], "rm")
         raise InvalidInput(
             "Services: there is none, so Prune would remove the whole stack",
-            advice=f"to remove it: swarmlet stack rm {call.params['name']}",
+            advice=f"to remove it: {removal}",
         )
     left_out = [await call.step(resolve, spec) for spec in wanted.left_out]
     return replace(wanted, services=tuple(resolved), left_out=tuple(left_out))

@@ -118,6 +118,15 @@ def test_the_advice_after_an_interrupt_cannot_cancel_a_colleagues_later_deployme
     assert site.status_of(colleague) == 0
 
 
+def test_a_cancelled_deployment_is_followed_up_in_composes_dialect(site):
+    command = site.migrating(2)
+    site.cluster.start("work", "cancel", "shop")
+    site.cluster.sleep(5)
+    site.end_migration()
+    assert site.status_of(command) != 0
+    assert "swarmlet compose -p shop history" in command.err
+
+
 def test_a_new_leader_finishes_a_deployment(make_cluster):
     site = Site(make_cluster(managers=3))
     command = site.migrating(2, on="n2")

@@ -11,6 +11,7 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import FOLDER, STACK
+from swarmlet.cli.common.services import advised_command
 from swarmlet.cli.errors import BadValue, CliError
 from swarmlet.cli.stacks.commands import require_stack_services
 from swarmlet.cli.stacks.export.core.contents import COMPOSE_FILE, IMAGES_FILE, Contents, Remarks
@@ -147,7 +148,7 @@ def _remarks_on_versions(app: App, stack: str, exported: StackExport) -> Remarks
     if not remarks.missing and history and history[0].state == DeploymentState.FAILED:
         remarks.differences.append(
             f"the last deployment of {stack} has failed, so the project may not start, or may mix "
-            f"two versions; see swarmlet stack history {stack}"
+            f"two versions; see {advised_command(app, stack, 'history')}"
         )
     return remarks
 
