@@ -1,8 +1,9 @@
 # A web service that follows its load: see docs/autoscaling.md.
-#   swarmlet stack deploy -c examples/autoscale.yml auto
+#   swarmlet compose -p auto -f examples/autoscale.yml up --wait
 services:
   web:
     image: busybox
+    restart: always
     command: ["sh", "-c", "hostname > /tmp/index.html && exec httpd -f -p 8080 -h /tmp"]
     init: true
     ports: ["8010:8080"]

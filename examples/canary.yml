@@ -1,13 +1,14 @@
 # A release in steps (docs/releases.md). Deploy version 1, then version 2:
-#   swarmlet stack deploy -c examples/canary.yml canary
-#   VERSION=2 swarmlet stack deploy -c examples/canary.yml canary
+#   swarmlet compose -p canary -f examples/canary.yml up --wait
+#   VERSION=2 swarmlet compose -p canary -f examples/canary.yml up --wait
 # Version 2 gets 10% of the connections for 30 s, then 50% until you decide:
 #   swarmlet service promote canary_web
 # Version 3 passes its health check but listens on the wrong port. It is rolled back after 20 s:
-#   VERSION=3 LISTEN=81 swarmlet stack deploy -c examples/canary.yml canary
+#   VERSION=3 LISTEN=81 swarmlet compose -p canary -f examples/canary.yml up --wait
 services:
   web:
     image: ${IMAGE:-busybox:1.37}
+    restart: always
     init: true
     command: httpd -f -h /www -p ${LISTEN:-80}
     ports: ["8082:80"]
@@ -16,7 +17,7 @@ services:
     deploy:
       replicas: 2
       x-swarmlet:
-        ready: {timeout: 20s}
+        ready: {timeout: 20s, optional: false}
         update:
           steps: 10%:30s,50%:manual,100%
 

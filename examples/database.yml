@@ -2,10 +2,11 @@
 #   echo "RESTIC_PASSWORD=$(openssl rand -hex 16)" > backup.env
 #   swarmlet secret create backup backup.env
 #   openssl rand -hex 16 | swarmlet secret create db-password -
-#   swarmlet stack deploy -c examples/database.yml app
+#   swarmlet compose -p app -f examples/database.yml up --wait
 services:
   db:
     image: ${POSTGRES_IMAGE:-postgres:15}
+    restart: always
     environment: {POSTGRES_PASSWORD_FILE: /run/secrets/db-password}
     secrets: [db-password]
     volumes: ["data:/var/lib/postgresql/data"]

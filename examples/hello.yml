@@ -1,5 +1,5 @@
 # Two services with the image busybox. Playgrounds contain this image, other hosts pull it.
-#   swarmlet stack deploy -c examples/hello.yml hello
+#   swarmlet compose -p hello -f examples/hello.yml up --wait
 services:
   web:
     image: busybox

@@ -1,10 +1,11 @@
 # Notes in a volume. The volume is on one node: choose it with a label, and the service runs only there:
 #   swarmlet node update --label-add notebook=true NODE
-#   swarmlet stack deploy -c examples/notebook.yml notebook
+#   swarmlet compose -p notebook -f examples/notebook.yml up --wait
 #   curl -d 'buy milk' http://NODE:8083/
 services:
   notebook:
     image: ${IMAGE:-busybox:1.37}
+    restart: always
     init: true
     command: httpd -f -h /www
     ports: ["8083:80"]

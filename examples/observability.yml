@@ -1,8 +1,9 @@
 # The load of all nodes on one page: an agent runs on each node, and the page finds them by name.
-#   swarmlet stack deploy -c examples/observability.yml watch
+#   swarmlet compose -p watch -f examples/observability.yml up --wait
 #   curl http://NODE:8084/
 x-server: &server
   image: ${IMAGE:-busybox:1.37}
+  restart: always
   init: true
   command: httpd -f -h /www
 

@@ -1,5 +1,5 @@
 # Jobs that wait for each other: one fetches numbers, four parallel tasks add them up, one reports the sum.
-#   swarmlet stack deploy -c examples/pipeline.yml pipeline
+#   swarmlet compose -p pipeline -f examples/pipeline.yml up --wait
 #   curl http://NODE:8081/total
 x-job: &job
   image: ${IMAGE:-busybox:1.37}
@@ -9,6 +9,7 @@ services:
   # A task can run on any node, and twice if a node is lost. So each task stores its result under its own name.
   store:
     image: ${IMAGE:-busybox:1.37}
+    restart: always
     init: true
     command: httpd -f -h /store
     ports: ["8081:80"]

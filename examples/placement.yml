@@ -1,8 +1,9 @@
 # Affinities, priorities and packing; see docs/placement.md. It needs two nodes or more.
-#   swarmlet stack deploy -c examples/placement.yml site
+#   swarmlet compose -p site -f examples/placement.yml up --wait
 services:
   web:
     image: busybox
+    restart: always
     command: ["sh", "-c", "hostname > /tmp/index.html && exec httpd -f -p 8080 -h /tmp"]
     init: true
     ports: ["8010:8080"]
@@ -19,6 +20,7 @@ services:
 
   cache:
     image: busybox
+    restart: always
     command: ["sleep", "1000000"]
     init: true
     deploy:
@@ -27,6 +29,7 @@ services:
 
   reports:
     image: busybox
+    restart: always
     command: ["sleep", "1000000"]
     init: true
     deploy:

@@ -1,9 +1,10 @@
 # Three tiers in one network, each of which reaches only the next:
-#   swarmlet stack deploy -c examples/policies.yml demo
+#   swarmlet compose -p demo -f examples/policies.yml up --wait
 #   curl http://NODE:8086/
 #   swarmlet network why demo_web demo_db
 x-base: &base
   image: ${IMAGE:-busybox:1.37}
+  restart: always
   init: true
 
 services:

@@ -1,5 +1,5 @@
 # Jobs that run on a schedule (docs/schedules.md).
-#   swarmlet stack deploy -c examples/schedules.yml cron
+#   swarmlet compose -p cron -f examples/schedules.yml up --wait
 services:
   backup:
     image: busybox
@@ -18,5 +18,5 @@ services:
     command: ["sh", "-c", "echo cannot reach the mail server >&2; exit 3"]
     deploy:
       mode: global-job
-      labels:  # labels also work with docker stack deploy
+      labels:  # each setting can also be a label
         swarmlet.schedule: "@every 20s"

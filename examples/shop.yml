@@ -1,9 +1,10 @@
 # A public web server, an API behind it, and a database that only the API can reach.
 #   export DB_PASSWORD=…                  # letters and digits
-#   swarmlet stack deploy -c examples/shop.yml shop
+#   swarmlet compose -p shop -f examples/shop.yml up --wait
 #   curl -d tea http://NODE:8080/         # on any node: orders tea and shows all orders
 x-server: &server
   image: ${IMAGE:-busybox:1.37}
+  restart: always
   init: true  # httpd as process 1 would ignore the signal to stop
   healthcheck:
     test: nc localhost 80 < /dev/null  # tests only this task: a restart cannot repair a lost database

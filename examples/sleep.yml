@@ -1,8 +1,9 @@
 # Two services that have no task while nobody uses them. A request wakes web, and web wakes quotes:
-#   swarmlet stack deploy -c examples/sleep.yml demo
+#   swarmlet compose -p demo -f examples/sleep.yml up --wait
 #   curl http://NODE:8085/
 x-sleeps: &sleeps
   image: ${IMAGE:-busybox:1.37}
+  restart: always
   init: true  # a task that ignores SIGTERM would delay the next wake-up
   deploy:
     x-swarmlet:

@@ -1,9 +1,10 @@
 # An application whose traffic goes through WireGuard: see docs/sidecars.md.
 #   swarmlet secret create wg0.conf wg0.conf
-#   swarmlet stack deploy -c vpn.yml private
+#   swarmlet compose -p private -f examples/vpn.yml up --wait
 services:
   vpn:
     image: lscr.io/linuxserver/wireguard:1.0.20250521
+    restart: always
     cap_add: [NET_ADMIN]
     sysctls: {net.ipv4.conf.all.src_valid_mark: "1"}
     secrets:
@@ -13,8 +14,11 @@ services:
       test: wg show wg0 latest-handshakes | grep -qv '[[:space:]]0$$'
       interval: 5s
       start_period: 30s
+    deploy:
+      x-swarmlet: {ready: {optional: false}}  # a broken tunnel is replaced
   app:
     image: busybox:1.37
+    restart: always
     network_mode: service:vpn
     init: true
     command: [sh, -c, "while sleep 60; do wget -qO- http://example.com; done"]

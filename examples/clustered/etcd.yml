@@ -1,9 +1,10 @@
 # Three members of etcd as one service, on three nodes (docs/budgets.md):
-#   swarmlet stack deploy --build -c examples/clustered/etcd.yml data
+#   swarmlet compose -p data -f examples/clustered/etcd.yml up --wait --build
 # Clients in the stack's network use http://etcd:2379, without a password.
 services:
   etcd:
     image: members:1
+    restart: always
     build: .
     command: etcd
     hostname: etcd-{{.Task.Slot}}
@@ -23,7 +24,7 @@ services:
       placement: {max_replicas_per_node: 1}
       x-swarmlet:
         min-available: majority
-        ready: {http: 2379/health, interval: 2s}
+        ready: {http: 2379/health, interval: 2s, optional: false}
         volumes: {policy: stay}
 
 volumes:

@@ -1,8 +1,9 @@
 # Three members of NATS with JetStream as one service each (docs/budgets.md):
-#   swarmlet stack deploy --build -c examples/clustered/nats.yml data
+#   swarmlet compose -p data -f examples/clustered/nats.yml up --wait --build
 # Clients in the stack's network use nats://nats:4222, without a password. Give streams 3 replicas.
 x-member: &member
   image: members:1
+  restart: always
   build: .
   entrypoint: [nats-server, --jetstream, --store_dir=/data, --http_port=8222, --no_advertise,
     --cluster_name=nats, "--cluster=nats://0.0.0.0:6222",
@@ -13,7 +14,7 @@ x-member: &member
     x-swarmlet:
       budget: nats  # the three services count together
       min-available: majority
-      ready: {http: 8222/healthz, interval: 2s}
+      ready: {http: 8222/healthz, interval: 2s, optional: false}
       volumes: {policy: stay}
       placement: {anti-affinity: [n1, n2, n3]}
 

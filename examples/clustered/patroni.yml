@@ -1,11 +1,12 @@
 # PostgreSQL under Patroni: a primary and two replicas (docs/budgets.md). It needs etcd:
 #   openssl rand -hex 16 | tr -d '\n' | swarmlet secret create pg-password -
-#   swarmlet stack deploy --build -c examples/clustered/etcd.yml -c examples/clustered/patroni.yml data
+#   swarmlet compose -p data -f examples/clustered/etcd.yml -f examples/clustered/patroni.yml up --wait --build
 # Clients in the stack's network find the primary with
 #   postgresql://postgres@pg-1,pg-2,pg-3/postgres?target_session_attrs=read-write
 services:
   pg:
     image: members:1
+    restart: always
     build: .
     command: patroni /patroni.yml
     hostname: pg-{{.Task.Slot}}
@@ -27,6 +28,7 @@ services:
             /usr/lib/postgresql/15/bin/psql -Atc "select (not pg_is_in_recovery() or exists
             (select from pg_stat_wal_receiver where status = 'streaming')) and exists
             (select from pg_stat_activity where application_name = 'Patroni')" | grep t
+          optional: false
         volumes: {policy: stay}
 
 configs:

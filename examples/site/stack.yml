@@ -1,11 +1,12 @@
 # A service from a Dockerfile, without a registry (docs/images.md):
 #
-#   swarmlet stack deploy --build -c examples/site/stack.yml site
+#   swarmlet compose -p site -f examples/site/stack.yml up --wait --build
 #
 # On a playground, set BASE=busybox:lab.
 services:
   web:
     image: site:1
+    restart: always
     build:
       context: .
       args: [BASE]

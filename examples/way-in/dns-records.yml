@@ -1,10 +1,11 @@
 # A records that follow the healthy nodes, by signed updates (RFC 2136): see docs/way-in.md.
 #   swarmlet secret create dns-key key.txt        # one line: hmac-sha256:NAME:SECRET
 #   DNS_SERVER=ns1.example.com ZONE=example.com RECORD=shop.example.com \
-#     ADDRESSES="192.0.2.1 192.0.2.2 192.0.2.3" swarmlet stack deploy -c dns-records.yml dns
+#     ADDRESSES="192.0.2.1 192.0.2.2 192.0.2.3" swarmlet compose -p dns -f examples/way-in/dns-records.yml up --wait
 services:
   records:
     image: cznic/knot:3.5
+    restart: always
     init: true
     networks: [host]
     secrets: [dns-key]
@@ -71,7 +72,9 @@ services:
       # Each node watches all, so the records also change while there is no manager.
       mode: global
       x-swarmlet:
-        ready: {command: "cat /tmp/state && grep -qx ok /tmp/state"}
+        ready:
+          command: "cat /tmp/state && grep -qx ok /tmp/state"
+          optional: false
 
 networks:
   host: {external: true}

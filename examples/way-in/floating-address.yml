@@ -1,10 +1,11 @@
 # A floating IPv4 address of Hetzner Cloud that follows one task: see docs/way-in.md.
 #   swarmlet secret create hcloud-token token.txt
-#   ADDRESS=192.0.2.100 swarmlet stack deploy -c floating-address.yml address
+#   ADDRESS=192.0.2.100 swarmlet compose -p address -f examples/way-in/floating-address.yml up --wait
 services:
   # Lets every machine accept the address. It has the holder's image, so no move waits for a pull.
   accept:
     image: &image hetznercloud/cli:v1.67.0
+    restart: always
     init: true
     networks: [host]
     cap_add: [NET_ADMIN]
@@ -23,6 +24,7 @@ services:
   # Has Hetzner send the address to the machine of this task.
   holder:
     image: *image
+    restart: always
     init: true
     networks: [host]
     secrets: [hcloud-token]
@@ -68,7 +70,9 @@ services:
       # A drain then waits until another node has the address.
       update_config: {order: start-first}
       x-swarmlet:
-        ready: {command: "test -e /tmp/held || { echo the address is not confirmed: see the log; false; }"}
+        ready:
+          command: "test -e /tmp/held || { echo the address is not confirmed: see the log; false; }"
+          optional: false
       # With --http-nodes, repeat its constraint. With fewer than three managers, keep to workers:
       # placement: {constraints: [node.role==worker]}
 

@@ -1,6 +1,6 @@
 # A job that points a load balancer of Hetzner Cloud to the healthy nodes: see docs/way-in.md.
 #   swarmlet secret create hcloud-token token.txt
-#   BALANCER=way-in swarmlet stack deploy -c load-balancer.yml balancer
+#   BALANCER=way-in swarmlet compose -p balancer -f examples/way-in/load-balancer.yml up --wait
 services:
   configure:
     image: hetznercloud/cli:v1.67.0
