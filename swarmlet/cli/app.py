@@ -2,7 +2,6 @@
 
 import json
 import os
-import re
 import shutil
 import sys
 import threading
@@ -30,6 +29,7 @@ from swarmlet.model.notices import SpecNotice
 from swarmlet.runtime import console
 from swarmlet.runtime.clock import in_local_zone
 from swarmlet.runtime.plain_text import one_line
+from swarmlet.runtime.private_values import without_values
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -196,10 +196,7 @@ class App:
 
     def concealed(self, text: str) -> str:
         """A message with ``${NAME}`` for the value of each concealed variable, in any case."""
-        longest_first = sorted(self.concealed_variables.items(), key=lambda each: -len(each[1]))
-        shown = text
-        for name, value in longest_first:
-            shown = re.sub(re.escape(value), f"${{{name}}}", shown, flags=re.IGNORECASE)
+        shown = without_values(text, self.concealed_variables)
         return text if shown == text else shown  # a new string would lose the mark of our colours
 
     def note(self, text: str) -> None:

@@ -3,18 +3,14 @@
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import replace
-from typing import Final
 
 from swarmlet.stack.interpolation import references
 from swarmlet.stack.load import YamlNode
 from swarmlet.stack.problems import Diagnostic
 
-#: A shorter value, such as ``db`` or ``1``, is also a part of names and numbers that are no secret.
-_SHORTEST: Final = 8
-
 
 def quotable_values(root: YamlNode, stack: str, private: Mapping[str, str]) -> dict[str, str]:
-    """The private variables that any message about a stack may quote, and that can be told apart.
+    """The private variables that any message about a stack may quote.
 
     No message quotes ``environment``. A value that the files or the stack's name show is no secret,
     and to replace it would garble each name that has it.
@@ -25,7 +21,7 @@ def quotable_values(root: YamlNode, stack: str, private: Mapping[str, str]) -> d
     return {
         name: value
         for name, value in private.items()
-        if name in used and len(value) >= _SHORTEST and value.lower() not in public
+        if name in used and value.lower() not in public
     }
 
 

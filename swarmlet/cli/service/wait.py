@@ -35,6 +35,7 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime import console
 from swarmlet.runtime.clock import utc_now
 from swarmlet.runtime.plain_text import one_line
+from swarmlet.runtime.private_values import without_values
 
 _DIGITS: Final = re.compile(r"\d+")
 #: The maximum number of problems shown for one service.
@@ -250,7 +251,9 @@ def failure_log_tail(app: App, task_ids: Iterable[str]) -> list[str]:
         return []
     app.shown_logs.add(frozenset(lines))
     hint = f"  (end of its log; for all lines: swarmlet task logs {task})"
-    return [*(f"  | {line}" for line in lines), hint] if lines else []
+    # A program that cannot connect often prints its address, with the password.
+    shown = (without_values(line, app.private_variables) for line in lines)
+    return [*(f"  | {line}" for line in shown), hint] if lines else []
 
 
 def print_failure_log(app: App, task_ids: Iterable[str]) -> None:

@@ -94,6 +94,14 @@ def test_lines_about_paths_and_refusals_of_rights_name_the_variable_too(
     assert "hunter" not in (result.out + result.err).lower()
 
 
+def test_a_short_value_is_concealed_if_it_is_no_plain_word_or_number(shop, compose):
+    store(shop, b"KEY=hunter2\n")
+    shop.write("services: {web: {image: 'app:1', volumes: ['./${KEY}:/x']}}")
+    said = compose("up --dry-run").err
+    assert "./${KEY}" in said
+    assert "hunter2" not in said
+
+
 def test_short_values_and_those_that_the_file_shows_garble_no_message(shop, compose):
     store(shop, b"ONE=1\nHOST=web\nROLE=postgres\nWORD=converged\n")
     service = "{image: 'app:1', command: ['$ONE', '$HOST', '$ROLE'], env_file: .env}"
@@ -101,6 +109,17 @@ def test_short_values_and_those_that_the_file_shows_garble_no_message(shop, comp
     said = compose("up --wait").err
     assert "shop_postgres-web1" in said
     assert "${" not in said
+
+
+def test_the_log_of_a_failed_task_names_the_variable_too(shop):
+    store(shop, b"DB_PASSWORD=hunter2\nWORD=password\nUSER=no\n")
+    shop.write("services: {web: {image: 'app:1', env_file: .env}}")
+    command = shop.cluster.start("compose", "up", "--wait")
+    shop.cluster.until(lambda: shop.containers("web"))
+    [web] = shop.containers("web")
+    shop.engine.logs.write(web, "no answer from pg://u:hunter2@db\n")
+    shop.engine.end(web["Id"], 1)
+    assert "| no answer from pg://u:${DB_PASSWORD}@db" in shop.cluster.finish(command).err
 
 
 def test_the_history_names_a_changed_file_and_the_stored_file_once(shop, compose):
