@@ -17,14 +17,17 @@ from swarmlet.model.specs import ServiceSpec
 
 def warn_of_loose_journals(app: App, specs: Iterable[ServiceSpec], *, node_id: str = "") -> None:
     """Warn of the journals of these services; with ``node_id``, only of those on that node."""
+    for line in journal_warnings(app, specs, node_id=node_id):
+        app.warn(line)
+
+
+def journal_warnings(app: App, specs: Iterable[ServiceSpec], *, node_id: str = "") -> list[str]:
     with suppress(SwarmletError):  # the command's own work does not depend on the answer
-        names = [s.name for s in specs if keeps_containers(s) and may_write_single_file(s)]
-        if not names:
-            return
-        found = ask_if_supported(app.client, LIST_JOURNALS, JournalQuery(",".join(names)))
-        meant = (each for each in found or () if node_id in {"", each.node_id})
-        for line in dict.fromkeys(f"{each.danger}; {each.advice}" for each in meant):
-            app.warn(line)
+        if names := [s.name for s in specs if keeps_containers(s) and may_write_single_file(s)]:
+            found = ask_if_supported(app.client, LIST_JOURNALS, JournalQuery(",".join(names)))
+            meant = (each for each in found or () if node_id in {"", each.node_id})
+            return list(dict.fromkeys(f"{each.danger}; {each.advice}" for each in meant))
+    return []
 
 
 def warn_of_journals_on_node(app: App, node_id: str) -> None:

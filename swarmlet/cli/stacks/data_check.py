@@ -50,10 +50,15 @@ def require_own_data(app: App, project: Project, facts: ComposeFacts) -> None:
     for move in _unconfirmed_moves(plan_paths(project.root, facts), facts):
         if not _has_own_files(app, facts, move.new) and _leaves_data(app, facts, move):
             refusals.append(_refusal(app, project, facts, move))
+    if not refusals:
+        return
+    # In a clone without its .env, ${DATA}/db is /db, and no choice of the error would be right.
+    for warning in project.findings.warnings:
+        if warning.variable:
+            app.warn(warning.line)
     for other in refusals[1:]:
         app.warn(one_line(f"{other.message}; {other.advice}"))
-    if refusals:
-        raise refusals[0]
+    raise refusals[0]
 
 
 def _unconfirmed_moves(plan: PathPlan, facts: ComposeFacts) -> Iterator[_Move]:

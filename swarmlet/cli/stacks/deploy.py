@@ -8,7 +8,6 @@ import click
 from click.core import ParameterSource
 
 from swarmlet.cli.app import App, example, pass_app
-from swarmlet.cli.common.loose_journals import warn_of_loose_journals
 from swarmlet.cli.common.options import DETACH, ENV_FILE, HUSH, PROFILE, STACK
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.times import parse_timeout
@@ -197,6 +196,7 @@ def deploy_stack(
     change, plan, outcome = _carry_out(app, name, preparation, turn, options)
     _name_orphans(app, plan, options)
     if options.goal is not Goal.WRITTEN:
+        preparation.warn_of_loose_journals(service.spec for service in outcome.deployed)
         _conclude(app, name, plan, outcome, options, start=start)
     elif Treatment.IDLE not in options.treatments.values():
         app.note(f"follow it with: swarmlet stack ps {name}")
@@ -280,7 +280,6 @@ def _conclude(
     print_results(app, settled, only_warnings=options.is_brief)
     time_left = options.timeout and max(0.0, options.timeout - (app.monotonic() - start))
     registry.wait_for_copies(app, time_left, stack=name)
-    warn_of_loose_journals(app, (service.spec for service in outcome.deployed))
     count = count_of(len(outcome.statuses), "service")
     has_changed = any(step.effect != ServiceEffect.KEEP or step.starts for step in plan.steps)
     if outcome.unsettled:

@@ -8,7 +8,7 @@ import msgspec
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.known_settings import require_known_after
-from swarmlet.cli.common.loose_journals import warn_of_loose_journals
+from swarmlet.cli.common.loose_journals import journal_warnings
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import NoSuchObject
@@ -143,7 +143,7 @@ class Preparation:
         self._warn_of_changes(replaced, desired)
         # Afterwards is too late: a new container may have no journal yet that would be found.
         renewed = (each.existing for each in desired.values() if each.update.gets_new_tasks)
-        warn_of_loose_journals(self._app, (each.details.spec for each in renewed if each))
+        self.warn_of_loose_journals(each.details.spec for each in renewed if each)
 
         obsolete = sorted(existing.keys() - desired.keys())
         change = PreparedStack(self._wanted(loaded, asked), asked, desired, self._existing)
@@ -157,6 +157,9 @@ class Preparation:
         self._warn(old_secrets.values())
         self._warn(f"with this deployment, {ending.text}" for ending in endings)
         return change
+
+    def warn_of_loose_journals(self, specs: Iterable[ServiceSpec]) -> None:
+        self._warn(journal_warnings(self._app, specs))
 
     def changes_nothing(self) -> bool:
         """Whether the stack has the wanted specs already, or gets them from the plan that runs."""

@@ -18,6 +18,7 @@ from swarmlet.cli.errors import CliError
 from swarmlet.cli.stacks.data_marks import NOTE, has_note, leave_note
 from swarmlet.cli.stand_in import AS_DOCKER, REFUSALS, SCRIPT_FOLDER
 from swarmlet.client.api import Client
+from swarmlet.features.problems import loose_journals
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.naming import DATA_MARKS
 from swarmlet.stack.compose import host_folders
@@ -265,6 +266,15 @@ def test_a_new_service_with_a_new_folder_may_replace_another_at_the_same_target(
 
 
 # --- a service never starts on an empty folder in place of its data -----------------------------
+
+
+@pytest.mark.parametrize(("path", "value"), [("${DATA}/data", "."), ("./${DATA}db", "my")])
+def test_a_stop_for_a_path_names_the_unset_variable_that_has_changed_it(shop, compose, path, value):
+    mount(f"{path}:/d")
+    compose("up -d", env={"DATA": value})
+    [volume] = shop.engine.volumes
+    put(shop.engine.folder(volume), TUESDAY)
+    assert len(lines_about(compose("up -d", STOPPED), "the variable DATA is not set")) == 1
 
 
 @pytest.mark.parametrize("files", [{}, MONDAY])
@@ -576,6 +586,22 @@ def test_a_pipeline_that_may_not_read_volumes_can_rename_settings_but_no_data_fo
     compose("up -d", caller=pipeline)
     mount("./config:/conf", "./db:/d")
     compose("up -d", STOPPED, caller=pipeline)
+
+
+def test_an_update_warns_once_of_a_journal_beside_a_mounted_file(shop, compose, monkeypatch):
+    monkeypatch.setattr(loose_journals, "has_file", lambda _, path: path == "/db/app.db-wal")
+    create = shop.engine._create
+
+    def create_with_file(name, body):
+        answer = create(name, body)
+        file = {"Name": "", "Destination": "/db/app.db", "RW": True}
+        shop.engine.containers[answer["Id"]]["Mounts"].append(file)
+        return answer
+
+    monkeypatch.setattr(shop.engine, "_create", create_with_file)
+    mount("/srv/app.db:/db/app.db")
+    compose("up -d")
+    assert len(lines_about(compose("up -d --force-recreate"), "its journal")) == 1
 
 
 def test_an_empty_file_that_a_service_has_filled_cannot_be_renamed_unnoticed(shop, compose):
