@@ -84,7 +84,7 @@ class Crash(_Record, frozen=True, kw_only=True):
     message: str
     #: ``message`` without Docker's prefix.
     plain_message: str
-    #: An outage or a later change has hit another service of the stack, which this one may need.
+    #: Another service of the stack, which this one may need, was away.
     is_excused: bool = False
 
 
@@ -119,10 +119,13 @@ class VersionOutcome(_Record, frozen=True, kw_only=True):
     plain_reason: str = ""
     #: When the crash happened by which it has failed; 0 unless the failure is a repeated one.
     failed_at: Instant = Instant(0)
-    #: The failure counts against the version, and so against the deployment that has brought it.
-    is_blamed: bool = False
+    #: The number of the stack's version that the failure counts against; 0 for none.
+    blamed_version: int = 0
     #: The version has been proven. It stays so, whatever happens to its tasks later.
     was_proven: bool = False
+    #: Versions of the stack that began after this time cannot have caused its failure; 0 if it has
+    #: had no trouble.
+    troubled_since: Instant = Instant(0)
     #: Until then, crashes may follow from an outage of the version's nodes.
     grace_until: Instant = Instant(0)
     incidents: tuple[Incident, ...] = ()

@@ -3,6 +3,7 @@
 from msgspec.structs import replace
 
 from swarmlet.model.objects import Service
+from swarmlet.model.outcomes import VersionOutcome
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import STALE, Outcome, PutOutcome
@@ -11,8 +12,18 @@ from swarmlet.state.store import Store, StoreView, applies
 
 def is_known_to_serve(view: StoreView, service: Service) -> bool:
     """Whether the stored outcome says that a service's present version serves."""
+    outcome = _stored(view, service)
+    return outcome is not None and outcome.serves
+
+
+def was_proven(view: StoreView, service: Service) -> bool:
+    outcome = _stored(view, service)
+    return outcome is not None and outcome.was_proven
+
+
+def _stored(view: StoreView, service: Service) -> VersionOutcome | None:
     outcome = view.outcomes.get(service.id)
-    return outcome is not None and outcome.spec_version == service.spec_version and outcome.serves
+    return outcome if outcome and outcome.spec_version == service.spec_version else None
 
 
 @applies

@@ -14,9 +14,8 @@ from msgspec.structs import replace
 
 from swarmlet.control import failure_texts
 from swarmlet.control.health import ServiceHealth, health_of
-from swarmlet.control.outcomes import incidents, outage_grace, siblings, trial
+from swarmlet.control.outcomes import blame, incidents, outage_grace, siblings, trial
 from swarmlet.control.sidecars.versions import release_owner
-from swarmlet.control.slot_problems import SlotProblem
 from swarmlet.model import serving
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service
@@ -61,12 +60,14 @@ def outcome_of(
     if known.incidents and not known.was_proven:
         grace_until = max(known.grace_until, outage_grace.end_after_outages(view, service))
         known = replace(known, grace_until=grace_until)
+    if known.incidents or health.reasons:
+        known = blame.with_beginning(view, service, known)
 
     status = service.update_status
     if status is not None and service.is_paused:
         plain_reason = failure_texts.of_update(view, status)
         paused = _failed(known, OutcomeCause.UPDATE_PAUSED, status.message, plain_reason)
-        return replace(paused, is_blamed=_is_blamed_for_pause(view, service, known))
+        return replace(paused, blamed_version=_blamed_for_pause(view, service, known))
 
     # The steps of a release take as long as their author chose. A release that waits for tasks is
     # judged like any other update.
@@ -78,14 +79,18 @@ def outcome_of(
     # failed. The old tasks then make the service look converged.
     has_only_old_tasks = health.counts.running and not health.updated
     if status is not None and health.converged and has_only_old_tasks and not service.spec.is_job:
-        return _failed(known, OutcomeCause.NOT_UPDATED, NOT_UPDATED)
+        not_updated = _failed(known, OutcomeCause.NOT_UPDATED, NOT_UPDATED)
+        return replace(not_updated, blamed_version=blame.for_update(view, service, known))
 
     for problem in health.reasons:
         # An update replaces such a task, or fails by it.
         if problem.cause is SlotProblemCause.FAILED and not service.is_updating:
-            return _not_restarted(known, problem)
+            ended = _failed(
+                known, OutcomeCause.NOT_RESTARTED, problem.message, problem.plain_message
+            )
+            return replace(ended, blamed_version=blame.for_crashes(view, service, known))
     if failure := _repeated_failure(view, service, health, known):
-        return failure
+        return replace(failure, blamed_version=blame.for_crashes(view, service, known))
     if health.converged:
         return _serving(replace(known, was_proven=known.was_proven or service.spec.is_job))
     if _is_only_monitored(service, health):
@@ -116,12 +121,6 @@ def _was_only_adjusted(view: StoreView, service: Service, since: int) -> bool:
 # --- failures -------------------------------------------------------------------------------------
 
 
-def _not_restarted(known: VersionOutcome, problem: SlotProblem) -> VersionOutcome:
-    failure = _failed(known, OutcomeCause.NOT_RESTARTED, problem.message, problem.plain_message)
-    incident = known.incident_in(problem.task.slot_key)
-    return replace(failure, is_blamed=incident is not None and _is_blamed(known, incident))
-
-
 def _repeated_failure(
     view: StoreView, service: Service, health: ServiceHealth, known: VersionOutcome
 ) -> VersionOutcome | None:
@@ -141,7 +140,7 @@ def _repeated_failure(
                 failure = _failed(
                     known, cause, crash.message + ending, crash.plain_message + ending
                 )
-            return replace(failure, failed_at=crash.ended_at, is_blamed=_is_blamed(known, incident))
+            return replace(failure, failed_at=crash.ended_at)
     return None
 
 
@@ -194,23 +193,11 @@ def _asked_at(view: StoreView, service: Service) -> Instant:
     return max(times)
 
 
-def _is_blamed_for_pause(view: StoreView, service: Service, known: VersionOutcome) -> bool:
-    if known.cause is OutcomeCause.UPDATE_PAUSED:  # the incident that has paused it may be over
-        return known.is_blamed or any(_is_blamed(known, each) for each in known.incidents)
-    # Not by the task that has failed the update: after a grace period, that one is long gone.
-    crashes = [incident.last for incident in known.incidents if incident.streak]
-    if not crashes or not all(crash.is_excused for crash in crashes):
-        return True
-    # A service that is back explains the crashes, but not that they outlast the grace period.
-    return not (siblings.is_one_away(view, service) or siblings.may_be_broken_by(view, service))
-
-
-def _is_blamed(known: VersionOutcome, incident: Incident) -> bool:
-    """Whether the last crash of an incident shows that the version is bad."""
-    crash = incident.last
-    follows_outage = crash.ended_at <= known.grace_until
-    is_excused = known.was_proven or follows_outage or crash.is_excused
-    return incident.streak > 0 and not is_excused
+def _blamed_for_pause(view: StoreView, service: Service, known: VersionOutcome) -> int:
+    if known.cause is not OutcomeCause.UPDATE_PAUSED:
+        return blame.for_update(view, service, known)
+    # The incident that has paused it may be over, and its excuse with it.
+    return blame.for_crashes(view, service, known) or known.blamed_version
 
 
 # --- the other outcomes ---------------------------------------------------------------------------
@@ -267,8 +254,7 @@ def _pending(
 def _failed(
     known: VersionOutcome, cause: OutcomeCause, reason: str, plain_reason: str = ""
 ) -> VersionOutcome:
-    failure = _in_state(known, OutcomeState.FAILED, cause, reason, plain_reason)
-    return replace(failure, is_blamed=True)
+    return _in_state(known, OutcomeState.FAILED, cause, reason, plain_reason)
 
 
 def _in_state(
@@ -285,5 +271,5 @@ def _in_state(
         reason=reason,
         plain_reason=plain_reason,
         failed_at=Instant(0),
-        is_blamed=False,
+        blamed_version=0,
     )

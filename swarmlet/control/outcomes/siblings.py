@@ -5,19 +5,19 @@ known to be on its way up.
 """
 
 from collections.abc import Iterator
-from math import inf
 from typing import Final, NamedTuple
 
 from swarmlet.control import restart
 from swarmlet.control.outcomes import trial
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.dependencies import dependencies_in
-from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import NodeState, Service, Task, TaskCause, TaskState
 from swarmlet.model.serving import readiness_check
-from swarmlet.model.specs import decode_spec, is_same_program, stack_of
+from swarmlet.model.specs import stack_of
+from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.sidecars import main_of
+from swarmlet.state.stacks.deployments import changes_after, deployment_of
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
@@ -117,13 +117,16 @@ class Absence(NamedTuple):
 
 def absences(view: StoreView, service: Service) -> list[Absence]:
     """The times at which the stack has lacked another service since this one's deployment."""
-    deployed_at = _deployed_at(view, service)
-    if not deployed_at:
+    own = deployment_of(view, service)
+    if own is None:
         return []
-    found = [each for other in _siblings(view, service) for each in _absences_of(view, other)]
-    changes = _later_changes(view, service, deployed_at)
-    found += (Absence(change.at) for change in changes if change.is_removal)
-    return [absence for absence in found if absence.began_at > deployed_at]
+    removals = (later for later, _, change in changes_after(view, service, own) if not change.after)
+    return [*_absences_after(view, service, own), *(Absence(each.began_at) for each in removals)]
+
+
+def _absences_after(view: StoreView, service: Service, own: Deployment) -> Iterator[Absence]:
+    found = (each for other in _siblings(view, service) for each in _absences_of(view, other))
+    return (absence for absence in found if absence.began_at > own.written_at)
 
 
 def starts_beside(view: StoreView, service: Service) -> Iterator[Absence]:
@@ -154,71 +157,25 @@ def _replaces_need(view: StoreView, service: Service, other: Service) -> bool:
     is_needed = any(n.service == other.spec.name for n in dependencies_in(service.spec.labels))
     if not is_needed or other.update_status is None:
         return False
-    return 0 < _deployed_at(view, service) == _deployed_at(view, other)
+    own = deployment_of(view, service)
+    return own is not None and own is deployment_of(view, other)
 
 
 def may_have_caused(view: StoreView, service: Service, crashed: Task) -> bool:
-    """Whether something that happened to the stack after a task's deployment may have ended it."""
-    if may_be_broken_by(view, service):
-        return True
+    """Whether a task may have crashed for lack of a service that was taken away since."""
     return any(absence.may_have_ended(crashed) for absence in absences(view, service))
-
-
-def may_be_broken_by(view: StoreView, service: Service) -> set[int]:
-    """The numbers of the later versions of a service's stack that have changed other services.
-
-    Each may have broken it for good, as by a new password of its database. Not so if its change is
-    undone: a version that crashes on after a rollback would stay the one to return to.
-    """
-    deployed_at = _deployed_at(view, service)
-    changes = list(_later_changes(view, service, deployed_at)) if deployed_at else []
-    first_found = {change.service: change.before for change in reversed(changes)}
-    undone = {name for name, before in first_found.items() if _runs_as(view, name, before)}
-    # Nor if the version has begun to crash before that change, and after its own start was over.
-    outcome = view.outcomes.get(service.id)
-    success = succeeded_at(view, service)
-    beginnings = (each.began_at for each in (outcome.incidents if outcome else ()))
-    crashes_since = min((at for at in beginnings if 0 < success < at), default=inf)
-    return {c.number for c in changes if c.service not in undone and c.at <= crashes_since}
-
-
-def _runs_as(view: StoreView, name: str, encoded: bytes) -> bool:
-    service = view.service_by_name(name)
-    spec = decode_spec(encoded)
-    if service is None or spec is None:
-        return False
-    return is_same_program(spec.template, service.spec.template)
 
 
 def is_one_away(view: StoreView, service: Service) -> bool:
     """Whether a service that the stack has lacked since this one's deployment is still not back."""
-    deployed_at = _deployed_at(view, service)
-    found = (each for other in _siblings(view, service) for each in _absences_of(view, other))
-    return any(0 < deployed_at < each.began_at and each.ends_at is None for each in found)
+    own = deployment_of(view, service)
+    found = _absences_after(view, service, own) if own else ()
+    return any(absence.ends_at is None for absence in found)
 
 
 def was_taken_away(view: StoreView, service: Service, since: Instant) -> bool:
     """Whether an outage or a person has taken a service's tasks away after this time."""
     return any(absence.began_at > since for absence in _absences_of(view, service))
-
-
-class _Change(NamedTuple):
-    number: int
-    at: Instant
-    service: str
-    before: bytes
-    is_removal: bool
-
-
-def _later_changes(view: StoreView, service: Service, deployed_at: Instant) -> Iterator[_Change]:
-    """What later deployments have done to the other services that the stack had."""
-    for later in view.deployments.get(stack_of(service.spec), ()):
-        if later.started_at <= deployed_at:
-            continue
-        for name, change in later.changes.items():
-            if name != service.spec.name and change.before and change.before != change.after:
-                is_removal = not change.after
-                yield _Change(later.number, later.started_at, name, change.before, is_removal)
 
 
 def _absences_of(view: StoreView, service: Service) -> Iterator[Absence]:
@@ -271,26 +228,6 @@ def _lost_at(view: StoreView, task: Task) -> Instant:
         return Instant(0)
     has_ended_before = 0 < task.ended_at < node.status.since
     return Instant(0) if has_ended_before else node.status.since
-
-
-def _deployed_at(view: StoreView, service: Service) -> Instant:
-    """The last write of the deployment that has brought a service's version; 0 if none has."""
-    return _times_of_deployment(view, service)[0]
-
-
-def succeeded_at(view: StoreView, service: Service) -> Instant:
-    """When the deployment of a service's version has succeeded; 0 if it has not."""
-    return _times_of_deployment(view, service)[1]
-
-
-def _times_of_deployment(view: StoreView, service: Service) -> tuple[Instant, Instant]:
-    update = service.update_status
-    began_at = update.started_at if update else service.created_at
-    for deployment in view.deployments.get(stack_of(service.spec), ()):
-        if service.spec.name in deployment.changes and deployment.written_at >= began_at:
-            has_succeeded = deployment.state is DeploymentState.SUCCEEDED
-            return deployment.written_at, deployment.ended_at if has_succeeded else Instant(0)
-    return Instant(0), Instant(0)
 
 
 def _siblings(view: StoreView, service: Service) -> Iterator[Service]:

@@ -36,6 +36,7 @@ from swarmlet.state.commands import (
     DeleteDeployments,
     SetDeploymentState,
 )
+from swarmlet.state.outcomes import was_proven
 from swarmlet.state.plans import running_plan
 from swarmlet.state.stacks.deployments import (
     SAME_DEPLOYMENT,
@@ -336,24 +337,21 @@ def _late_failures(
     view: StoreView, stack: str, history: Sequence[Deployment], now: Instant
 ) -> Iterator[AnyCommand]:
     """Mark recent successful deployments as failed if their new tasks have failed since."""
-    written = {name for deployment in history for name in deployment.changes}
-    unproven = {s.spec.name for s in map(view.service_by_name, written) if s and s.is_unproven}
-    changed_later: set[str] = set()
-    for deployment in reversed(history):
-        skipped = changed_later
-        if not deployment.state.is_open and abs(now - deployment.ended_at) >= FINAL_AFTER:
-            # After an outage, an unproven version may have its first minute much later.
-            if unproven <= changed_later:
-                return
-            skipped = changed_later | (written - unproven)
-        if deployment.state is DeploymentState.SUCCEEDED and not deployment.is_rollback:
-            failure = verdict.late_failure(view, deployment, skipped)
-            if failure := failure or verdict.late_breakage(view, stack, deployment, skipped):
-                yield _fail_command(stack, deployment, failure)
-        if not view.supports(capabilities.LATE_FAILURES):
-            return
-        changes = deployment.changes
-        changed_later.update(name for name in changes if verdict.is_new_version(changes[name]))
+    revocable = history if view.supports(capabilities.LATE_FAILURES) else history[-1:]
+    successes = {
+        version.number: version
+        for version in revocable
+        if version.state is DeploymentState.SUCCEEDED and not version.is_rollback
+    }
+    recent = {n for n, version in successes.items() if abs(now - version.ended_at) < FINAL_AFTER}
+    for service in stack_services(view, stack):
+        # After an outage, an unproven version may have its first minute much later.
+        may_fail = successes.keys() if service.is_unproven else recent & successes.keys()
+        if not may_fail or was_proven(view, service):
+            continue
+        if (found := verdict.late_failure(view, service)) and found[0] in may_fail:
+            number, failure = found
+            yield _fail_command(stack, successes.pop(number), failure)
 
 
 def _fail_command(stack: str, deployment: Deployment, failure: Verdict) -> SetDeploymentState:

@@ -1,12 +1,11 @@
 """Reads the outcomes of a deployment's services. The worst of them is that of the deployment."""
 
 import enum
-from collections.abc import Container
 from typing import Final, NamedTuple
 
 from swarmlet.control import failure_texts, updater
 from swarmlet.control.health import ServiceHealth, health_of
-from swarmlet.control.outcomes import siblings, trial
+from swarmlet.control.outcomes import trial
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.model import older_texts
 from swarmlet.model.deployment_states import DeploymentState
@@ -19,6 +18,7 @@ from swarmlet.state.outcomes import is_known_to_serve
 from swarmlet.state.stacks.deployments import (
     changed_since,
     is_same_version,
+    last_to_replace_tasks,
     stack_services,
 )
 from swarmlet.state.store import StoreView
@@ -114,61 +114,22 @@ def written_failure(view: StoreView, deployment: Deployment) -> Verdict | None:
     return None
 
 
-def late_failure(
-    view: StoreView, deployment: Deployment, skipped: Container[str]
-) -> Verdict | None:
-    """The failure, if any, of a service's new version after its deployment has succeeded.
-
-    ``skipped`` has the names of the services that later deployments have given another version.
-    """
-    for name, change in deployment.changes.items():
-        service = view.service_by_name(name)
-        if service is None or name in skipped or not is_new_version(change):
-            continue
-        if not trial.applies_to(service.spec):
-            continue
-        status = service.update_status
-        if status is not None and status.started_at > deployment.ended_at:
-            continue  # a later update, such as a forced one, says nothing about the deployment
-        if updater.is_automatic_rollback(service):
-            if undone := _undone(view, service, change):
-                return undone.of(name)
-        elif (outcome := outcome_of(view, service)).is_blamed:
-            verdict = _verdict_on(outcome)
-            if outcome.cause is OutcomeCause.NOT_RESTARTED:
-                verdict = verdict.with_ending(", in its first minute")
-            return verdict.of(name)
-    return None
-
-
-def late_breakage(
-    view: StoreView, stack: str, deployment: Deployment, skipped: Container[str]
-) -> Verdict | None:
-    """The failure, if any, of an unproven service that has begun to crash after this deployment.
-
-    The deployment is its excuse. Otherwise the history would show a success for both of them.
-    ``skipped`` is as for :func:`late_failure`: a later migration's failure is not this one's.
-    """
-    for service in stack_services(view, stack):
-        if service.spec.name in skipped:
-            continue
-        outcome = view.outcomes.get(service.id)
-        if outcome is None or outcome.spec_version != service.spec_version:
-            continue
-        if outcome.state is not OutcomeState.FAILED or outcome.was_proven or outcome.is_blamed:
-            continue
-        # Crashes that its own deployment has outlasted were those of its start.
-        own_success = siblings.succeeded_at(view, service)
-        has_begun_since = any(
-            each.last.ended_at > outcome.grace_until
-            and not own_success < each.began_at < deployment.started_at
-            for each in outcome.incidents
-        )
-        if not has_begun_since or siblings.is_one_away(view, service):
-            continue
-        if deployment.number in siblings.may_be_broken_by(view, service):
-            return _verdict_on(outcome).of(service.spec.name)
-    return None
+def late_failure(view: StoreView, service: Service) -> tuple[int, Verdict] | None:
+    """A service's failure in its first minute, with the number of the version to blame."""
+    name = service.spec.name
+    if not trial.applies_to(service.spec):
+        return None
+    if updater.is_automatic_rollback(service):
+        version = last_to_replace_tasks(view, service)
+        undone = _undone(view, service, version.changes[name]) if version else None
+        return (version.number, undone.of(name)) if version and undone else None
+    outcome = outcome_of(view, service)
+    if not outcome.blamed_version:
+        return None
+    verdict = _verdict_on(outcome)
+    if outcome.cause is OutcomeCause.NOT_RESTARTED:
+        verdict = verdict.with_ending(", in its first minute")
+    return outcome.blamed_version, verdict.of(name)
 
 
 def is_new_version(change: ServiceChange) -> bool:

@@ -125,7 +125,7 @@ def test_a_crash_loop_of_a_proven_version_fails_its_outcome_but_not_its_deployme
     world.deploy(web(), atomic=True)
     world.tick(70)
     keep_crashing(world, "web", seconds=60)
-    assert (stored(world).state, stored(world).is_blamed) == (OutcomeState.FAILED, False)
+    assert (stored(world).state, stored(world).blamed_version) == (OutcomeState.FAILED, 0)
     assert world.states() == ["succeeded"]
 
 
@@ -310,6 +310,30 @@ def test_crashes_at_its_start_do_not_blame_a_version_for_what_a_later_one_breaks
     world.deploy(db("db:2"), web())
     keep_crashing(world, "web", seconds=150)
     assert world.states() == ["succeeded", "failed"]
+
+
+def test_only_the_last_change_before_the_crashes_is_blamed_until_it_is_undone(world):
+    cache = member("cache", replicas=1)
+    world.deploy(db(), cache, web())
+    world.deploy(db("db:2"), cache, web())
+    world.deploy(db("db:2"), member("cache", "app:2", replicas=1), web())
+    keep_crashing(world, "web", seconds=150)
+    assert world.states() == ["succeeded", "succeeded", "failed"]
+    world.write(cache)
+    keep_crashing(world, "web", seconds=150, after=1)
+    assert world.states()[:3] == ["succeeded", "failed", "failed"]
+
+
+def test_a_crash_at_its_start_does_not_pass_the_blame_for_a_later_crash_to_the_next_version(world):
+    world.send(db(), web())
+    world.tick(2)
+    crash(world)
+    world.tick(20)
+    crash(world)
+    world.tick(6)
+    world.deploy(db("db:2"), web())
+    keep_crashing(world, "web", seconds=150)
+    assert world.states() == ["failed", "succeeded"]
 
 
 def test_a_restart_does_not_take_its_proof_from_a_version(world):

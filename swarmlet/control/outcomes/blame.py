@@ -1,0 +1,83 @@
+"""Names the one version of a stack against which the failure of an unproven service counts.
+
+That is the last change before the trouble began which is still in effect. Often it is the one that
+has brought the service. If it is a later one, its rollback shows whether that was right: crashes
+that go on then count against the change before it.
+"""
+
+from collections.abc import Iterator
+from math import inf
+
+from msgspec.structs import replace
+
+from swarmlet.control.outcomes import siblings
+from swarmlet.model.deployment_states import DeploymentState
+from swarmlet.model.objects import Service
+from swarmlet.model.outcomes import VersionOutcome
+from swarmlet.model.specs import decode_spec, is_same_program
+from swarmlet.model.stacks import Deployment
+from swarmlet.runtime.clock import Instant
+from swarmlet.state.stacks.deployments import changes_after, deployment_of
+from swarmlet.state.store import StoreView
+
+
+def with_beginning(view: StoreView, service: Service, outcome: VersionOutcome) -> VersionOutcome:
+    """Record when an unproven version first crashed without an excuse, or stopped serving."""
+    if outcome.troubled_since or outcome.was_proven:
+        return outcome
+    crashes = (each.last for each in outcome.incidents if each.streak)
+    times = [crash.ended_at for crash in crashes if not crash.is_excused]
+    times += (task.unready_since for task in view.active_tasks(service.id) if task.running_at)
+    own = deployment_of(view, service) if any(times) else None
+    if own is None or own.state.is_open:
+        return outcome
+    # What came before its deployment's success was part of its start.
+    succeeded_at = own.ended_at if own.state is DeploymentState.SUCCEEDED else 0
+    first = min((at for at in times if at > succeeded_at), default=Instant(0))
+    return replace(outcome, troubled_since=first)
+
+
+def for_crashes(view: StoreView, service: Service, outcome: VersionOutcome) -> int:
+    """The number of the version that a service's crashes count against; 0 for none."""
+    crashes = [each.last for each in outcome.incidents if each.streak]
+    # After a boot, a good version also crashes until its database is up.
+    crashes = [crash for crash in crashes if crash.ended_at > outcome.grace_until]
+    if not crashes:
+        return 0
+    return _culprit(view, service, outcome, is_excused=all(each.is_excused for each in crashes))
+
+
+def for_update(view: StoreView, service: Service, outcome: VersionOutcome) -> int:
+    """As :func:`for_crashes`, for an update that has just failed."""
+    # It has outlasted its grace period, so only a service that is still away excuses it.
+    crashes = [each.last for each in outcome.incidents if each.streak]
+    was_excused = bool(crashes) and all(crash.is_excused for crash in crashes)
+    is_excused = was_excused and siblings.is_one_away(view, service)
+    return _culprit(view, service, outcome, is_excused=is_excused)
+
+
+def _culprit(
+    view: StoreView, service: Service, outcome: VersionOutcome, *, is_excused: bool
+) -> int:
+    own = deployment_of(view, service)
+    if own is None or outcome.was_proven:
+        return 0
+    began_at = outcome.troubled_since or inf
+    suspects = (
+        each for each in _changes_in_effect(view, service, own) if each.began_at <= began_at
+    )
+    if later := max((each.number for each in suspects), default=0):
+        # A service that it has replaced may yet come up, and end the crashes.
+        return 0 if siblings.is_one_away(view, service) else later
+    return 0 if is_excused else own.number
+
+
+def _changes_in_effect(view: StoreView, service: Service, own: Deployment) -> Iterator[Deployment]:
+    """The later versions that have changed another service, unless it is as it was again."""
+    beside_own: dict[str, bytes] = {}
+    for version, name, change in changes_after(view, service, own):
+        earlier = decode_spec(beside_own.setdefault(name, change.before))
+        other = view.service_by_name(name)
+        # A new service takes nothing away, and a restart only for a moment.
+        if earlier and not (other and is_same_program(earlier.template, other.spec.template)):
+            yield version
