@@ -49,8 +49,8 @@ class LastSteps:
         """The broken sidecars among them. They go first, since new main tasks wait for them."""
         return [s for s in self.leaving if is_sidecar(s.spec) and is_broken(self._view, s)]
 
-    def take(self, services: Sequence[Service]) -> Sequence[ServiceWrite] | PlanFailure:
-        """The writes of the next step that removes one of these services."""
+    def take(self, services: Sequence[Service]) -> ServiceWrite | PlanFailure | None:
+        """The write that removes the next of these services."""
         view = self._view
         version = self._version
         # All are judged first, or a refusal would come when some services are gone already.
@@ -63,4 +63,4 @@ class LastSteps:
         plan = Plan(id=version.id, kind=PlanKind.REMOVAL, author=version.author, steps=steps)
         executor = StepExecutor(view, plan, PlanJudge(view, self._stack, plan, self._now))
         progress = executor.take_due_steps(lambda step: writes_of(view, plan, step, "", self._now))
-        return progress if isinstance(progress, PlanFailure) else progress.writes
+        return progress if isinstance(progress, PlanFailure) else next(iter(progress.writes), None)

@@ -12,6 +12,7 @@ from swarmlet.model.stack_planning.deployment import PlannedDeployment
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepEffect, TakenStep
 from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import Instant
+from swarmlet.state.commands import EndPlan
 from swarmlet.state.stacks.deployments import current, stack_services
 from swarmlet.state.store import StoreView
 
@@ -45,7 +46,7 @@ def may_pass(
         taken=tuple(TakenStep(name, StepEffect.UNCHANGED) for name in names),
     )
     ending = PlanRunner(view, stack, done, PlanTimers(done.id, now), now).await_goal()
-    return ending is not None and ending.failure is None and not ending.unsettled
+    return isinstance(ending, EndPlan) and ending.failure is None and not ending.unsettled
 
 
 def _renews_login(view: StoreView, step: StepRequest) -> bool:

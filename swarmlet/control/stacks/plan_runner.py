@@ -10,9 +10,10 @@ from msgspec.structs import replace
 
 from swarmlet.control.releases.status import awaits_promotion
 from swarmlet.control.sidecars.versions import release_owner
-from swarmlet.control.stacks import cleanup, conditions, giving_way, pulls, turns
+from swarmlet.control.stacks import cleanup, conditions, pulls, turns, waiting
 from swarmlet.control.stacks.executor import StepExecutor
 from swarmlet.control.stacks.files import unused_files
+from swarmlet.control.stacks.last_steps import LastSteps
 from swarmlet.control.stacks.plan_steps import StepWrites, writes_of
 from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.plan_verdict import PlanJudge
@@ -21,7 +22,6 @@ from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
 from swarmlet.model.outcomes import OutcomeCause
-from swarmlet.model.quantities import format_duration
 from swarmlet.model.return_points import PointState, ReturnPoint
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.stack_plans import (
@@ -60,6 +60,10 @@ class PlanRunner:
         self._timers = timers
         self._now = now
         self._judge = PlanJudge(view, stack, plan, now)
+        terms = waiting.Terms(
+            stack, self._judge.services(), plan.timeout, self._judge.is_atomic, step=len(plan.taken)
+        )
+        self._waiting = waiting.Wait(view, terms, timers, now)
 
     def decide(self, new_id: Callable[[], str], pulled: pulls.PullResults) -> AnyCommand | None:
         if ending := self._reason_to_end():
@@ -160,13 +164,15 @@ class PlanRunner:
 
     # --- the goal ---------------------------------------------------------------------------------
 
-    def await_goal(self) -> EndPlan | None:
+    def await_goal(self) -> AnyCommand | None:
         """End a plan that has taken all its steps, once its services have come up or failed."""
         judge = self._judge
         if self._is_overtaken():
             return self._give_way(f"somebody else changed {self._stack} meanwhile")
         if self._plan.goal is Goal.WRITTEN:
             return self._succeed(None)
+        if (last := self._last_steps()) and (broken := last.in_the_way()):
+            return self._take_last_step(last, broken)
         verdicts = {name: judge.of_step(name).of(name) for name in judge.steps}
         promotable = [
             service.spec.name
@@ -183,20 +189,29 @@ class PlanRunner:
             return self._await_start(awaited, is_released=not promotable)
         return self._await_serving(awaited, is_released=not promotable)
 
-    def _await_serving(self, awaited: dict[str, Verdict], *, is_released: bool) -> EndPlan | None:
-        judge = self._judge
-        if not awaited and (unproven := judge.unproven_recovery()):
-            awaited = {unproven.service: unproven}
-        # A task that crashes soon after its start also counts as running for a moment.
-        running_for = self._timers.lasted("all run", self._now, holds=not awaited)
-        if awaited or running_for < judge.monitor_period():
-            return self._wait(list(awaited.values()))
+    def _await_serving(
+        self, awaited: dict[str, Verdict], *, is_released: bool
+    ) -> AnyCommand | None:
+        verdicts = [*awaited.values()]
+        if not verdicts and (unproven := self._judge.unproven_recovery()):
+            verdicts = [unproven]
+        if not self._waiting.has_settled(verdicts, self._judge.monitor_period()):
+            return self._wait(verdicts)
         if not is_released:
             return self._succeed(None)
-        version = judge.version
-        if version is not None and version.obsolete and version.state.is_open:
-            return None  # its obsolete services are about to be removed
+        if (last := self._last_steps()) and last.leaving:
+            return self._take_last_step(last, last.leaving)
         return self._succeed(DeploymentState.SUCCEEDED)
+
+    def _last_steps(self) -> LastSteps | None:
+        version = self._judge.version
+        if version is None or not (version.obsolete and version.state.is_open):
+            return None
+        return LastSteps(self._view, self._stack, version, self._now)
+
+    def _take_last_step(self, last: LastSteps, services: Sequence[Service]) -> AnyCommand | None:
+        step = last.take(services)
+        return self._end(DeploymentState.FAILED, step) if isinstance(step, PlanFailure) else step
 
     def _await_start(self, awaited: dict[str, Verdict], *, is_released: bool) -> EndPlan | None:
         judge = self._judge
@@ -239,90 +254,45 @@ class PlanRunner:
 
     def _wait(self, awaited: Sequence[Verdict]) -> EndPlan | None:
         """Wait for some services, unless one has failed or the plan's time is up."""
-        idle = Verdict(Readiness.RUNNING, "the tasks have not settled")
-        worst = max(
-            awaited, key=lambda v: (v.progress is Readiness.FAILED, v.is_stuck), default=idle
-        )
-        if worst.progress is Readiness.FAILED:
-            return self._fail(worst)
         another_waits = len(open_plans(self._view, self._stack)) > 1
         is_releasing = bool(awaited) and all(v.progress is Readiness.IN_RELEASE for v in awaited)
         if is_releasing and another_waits and not self._judge.pending:
             # The release goes on without the plan, and would block the stack for hours.
             return self._give_way("another command began during the steps of its release")
 
-        stuck_for = self._stuck_for(awaited)
-        if ending := self._make_room(awaited, worst, stuck_for):
-            return ending
-
-        if timeout := self._plan.timeout:
-            is_late = self._time_used(is_releasing=is_releasing) > timeout
-            return self._time_out(worst, timeout) if is_late else None
-        # Without these two limits, a plan that has no timeout could hold its stack for ever.
-        if worst.is_stuck and stuck_for > STUCK_LIMIT:
-            return self._time_out(worst, STUCK_LIMIT)
-        if self._hindered_for(awaited) > DEFAULT_TIMEOUT:
-            return self._time_out(worst, DEFAULT_TIMEOUT)
-        return None
-
-    def _make_room(
-        self, awaited: Sequence[Verdict], worst: Verdict, stuck_for: int
-    ) -> EndPlan | None:
-        """End a plan that gets no further, so that its correction does not wait behind it."""
-        names = (each.service for each in awaited)
-        unhealthy = giving_way.long_unhealthy(self._view, names, self._timers, self._now)
-        waiting = open_plans(self._view, self._stack)[1:]
-        may_be_corrected = giving_way.may_be_corrected(self._view, self._stack)
-        # For a mere restart, an atomic deployment must not be taken back before its time is up.
-        is_pressed = may_be_corrected or (bool(waiting) and not self._judge.is_atomic)
-        if is_pressed and worst.is_stuck and stuck_for > giving_way.GIVES_WAY_AFTER:
-            return self._fail(worst.with_ending("; another command waits for the stack"))
-        if not (unhealthy and giving_way.is_corrected(self._view, self._stack)) or self._runs_job():
-            return None
-        failure = PlanFailure(FailureCause.OVERTAKEN, giving_way.describe(unhealthy))
-        if self._judge.is_atomic:
-            # Else half of it would stay if the next command never sent its plan.
-            return self._end(DeploymentState.FAILED, failure)
-        # Its version is not to blame: it may only have been slow.
-        return self._end(DeploymentState.SUPERSEDED if self._judge.pending else None, failure)
-
-    def _stuck_for(self, awaited: Sequence[Verdict]) -> int:
-        """How long all awaited services have been stuck or running since the plan's last step."""
-        # A service may crash only because another one still starts. Between its crashes it runs
-        # for a moment, which must not count as progress.
-        is_stuck = all(v.is_stuck or v.progress is Readiness.RUNNING for v in awaited)
-        return self._timers.lasted(f"stuck at {len(self._plan.taken)}", self._now, holds=is_stuck)
-
-    def _hindered_for(self, awaited: Sequence[Verdict]) -> int:
-        """How long, since the plan's last step, any service that it waits for has been HINDERED."""
-        is_hindered = any(v.progress is Readiness.HINDERED for v in awaited)
-        timer = f"hindered at {len(self._plan.taken)}"
-        return self._timers.lasted(timer, self._now, holds=is_hindered)
-
-    def _time_used(self, *, is_releasing: bool) -> int:
-        """The time that counts towards the plan's timeout."""
         # Nobody has chosen the default limit. To end by it would leave the old program on the
         # schema of a long migration, or take back a release that is meant to last for hours.
-        is_meant_to_last = is_releasing or (self._runs_job() and not self._judge.is_atomic)
-        counts = not (self._plan.is_default_timeout and is_meant_to_last)
-        return self._timers.lasted("time counts", self._now, holds=counts)
+        is_atomic = self._judge.is_atomic
+        is_meant_to_last = is_releasing or (not is_atomic and self._waiting.runs_job())
+        time_counts = not (self._plan.is_default_timeout and is_meant_to_last)
+        failure = self._waiting.failure(awaited, time_counts=time_counts)
+        if not (failure := failure or self._limit_without_timeout(awaited)):
+            return None
+        # Half of an atomic one would stay if the next command never sent its plan.
+        if failure.cause is FailureCause.OVERTAKEN and not is_atomic:
+            return self._end(DeploymentState.SUPERSEDED if self._judge.pending else None, failure)
+        return self._fail_by(failure)
 
-    def _runs_job(self) -> bool:
-        """Whether one of the plan's jobs is running, and has not failed so far."""
-        jobs = (s for s in self._judge.services() if conditions.is_at_work(self._view, s))
-        return any(not self._judge.health(job).reasons for job in jobs)
-
-    def _time_out(self, awaited: Verdict, limit: int) -> EndPlan:
-        late = awaited.with_ending(f", after {format_duration(limit)}")
-        return self._fail(late, FailureCause.TIMEOUT)
+    def _limit_without_timeout(self, awaited: Sequence[Verdict]) -> PlanFailure | None:
+        """Without these two limits, a plan that has no timeout could hold its stack for ever."""
+        if self._plan.timeout:
+            return None
+        worst = waiting.worst_of(awaited)
+        if worst.is_stuck and self._waiting.stuck_for(awaited) > STUCK_LIMIT:
+            return waiting.timed_out(worst, STUCK_LIMIT)
+        is_hindered = any(each.progress is Readiness.HINDERED for each in awaited)
+        timer = f"hindered at {len(self._plan.taken)}"
+        if self._timers.lasted(timer, self._now, holds=is_hindered) > DEFAULT_TIMEOUT:
+            return waiting.timed_out(worst, DEFAULT_TIMEOUT)
+        return None
 
     def _fail(self, verdict: Verdict, cause: FailureCause = FailureCause.SERVICE) -> EndPlan:
-        if verdict.cause is OutcomeCause.ENDLESS:
-            cause = FailureCause.ENDLESS
+        return self._fail_by(waiting.failure_by(verdict, cause))
+
+    def _fail_by(self, failure: PlanFailure) -> EndPlan:
         if self._is_overtaken():
             # To repeat the command, as after another failure, would undo a colleague's work.
-            cause = FailureCause.OVERTAKEN
-        failure = PlanFailure(cause, verdict.reason, verdict.service, verdict.plain_reason)
+            failure = replace(failure, cause=FailureCause.OVERTAKEN)
         return self._end(DeploymentState.FAILED, failure)
 
     def _give_way(self, reason: str) -> EndPlan:

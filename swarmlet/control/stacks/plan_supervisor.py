@@ -9,7 +9,7 @@ from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_d
 from swarmlet.control.stacks import turns
 from swarmlet.control.stacks.conditions import running_migrations
 from swarmlet.control.stacks.plan_runner import PlanRunner
-from swarmlet.control.stacks.plan_timers import PlanTimers
+from swarmlet.control.stacks.plan_timers import PlanTimers, timers_of
 from swarmlet.control.stacks.pulls import PullResults
 from swarmlet.control.stacks.rollback_plan import RunningRollback, rollback_with_steps
 from swarmlet.model.defaults import restart_policy
@@ -74,7 +74,7 @@ class PlanSupervisor:
                 starts = [SetStopped(id=s.id, is_stopped=False, for_job=True) for s in held]
                 commands += list(_end_further_tries(view, stack, held)) or starts
             if version := rollback_with_steps(view, stack):
-                timers = _timers_of(self._rollback_timers, stack, version.id, now, steady_since)
+                timers = timers_of(self._rollback_timers, stack, version.id, now, steady_since)
                 commands.append(
                     RunningRollback(view, stack, version, now).decide(timers, self._new_id)
                 )
@@ -88,22 +88,13 @@ class PlanSupervisor:
                 self._timers.pop(stack, None)
                 continue
             phase = f"{line[0].id} {line[0].state}"
-            timers = _timers_of(self._timers, stack, phase, now, steady_since)
+            timers = timers_of(self._timers, stack, phase, now, steady_since)
             if line[0].state is PlanState.RUNNING:
                 runner = PlanRunner(view, stack, line[0], timers, now)
                 commands.append(runner.decide(self._new_id, self._pulled))
             else:
                 commands.append(_end_if_gone(view, stack, line, timers, now))
         return build_decision(list(filter(None, commands)), wakeups)
-
-
-def _timers_of(
-    by_stack: dict[str, PlanTimers], stack: str, phase: str, now: Instant, steady_since: Instant
-) -> PlanTimers:
-    timers = by_stack.get(stack)
-    if timers is None or timers.phase != phase or not steady_since <= timers.began <= now:
-        timers = by_stack[stack] = PlanTimers(phase, now)
-    return timers
 
 
 def _end_if_gone(

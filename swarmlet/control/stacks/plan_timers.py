@@ -20,3 +20,13 @@ class PlanTimers:
             self._since.pop(what, None)
             return -1
         return now - self._since.setdefault(what, now)
+
+
+def timers_of(
+    by_stack: dict[str, PlanTimers], stack: str, phase: str, now: Instant, steady_since: Instant
+) -> PlanTimers:
+    """A stack's timers. They begin anew in another phase, and after a jump of the clock."""
+    timers = by_stack.get(stack)
+    if timers is None or timers.phase != phase or not steady_since <= timers.began <= now:
+        timers = by_stack[stack] = PlanTimers(phase, now)
+    return timers

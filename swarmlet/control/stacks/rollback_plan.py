@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from swarmlet.control import running_jobs
 from swarmlet.control.access.denials import describe
-from swarmlet.control.stacks import conditions, giving_way, rollback
+from swarmlet.control.stacks import conditions, rollback, waiting
 from swarmlet.control.stacks.executor import StepExecutor
 from swarmlet.control.stacks.plan_steps import StepWrites
 from swarmlet.control.stacks.plan_timers import PlanTimers
@@ -117,7 +117,7 @@ class RunningRollback:
         def goes_without(dependency: Verdict) -> bool:
             if dependency.progress not in {Readiness.STARTING, Readiness.HINDERED}:
                 return True  # a release or a stop may last for days
-            is_urgent = dependency.is_stuck or giving_way.is_corrected(self._view, self._stack)
+            is_urgent = dependency.is_stuck or waiting.is_corrected(self._view, self._stack)
             limit = STUCK_DEPENDENCY if is_urgent else SLOW_DEPENDENCY
             return timers.lasted(f"wait for {dependency.service}", now, holds=True) >= limit
 

@@ -1,20 +1,19 @@
 """Records how the versions of stacks end, and begins the rollback of a failed atomic one.
 
-It changes no service itself, but says when a version's :mod:`.last_steps` are due.
+While a version's plan runs, that alone attends to it. This loop takes over if the plan ends before
+the outcome is known, as that of ``up -d`` does. It also attends to the versions that have no plan.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
 
 from swarmlet.control import restart
 from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_decision
 from swarmlet.control.outcomes import siblings
-from swarmlet.control.stacks import giving_way, rollback, verdict
-from swarmlet.control.stacks.conditions import is_at_work
+from swarmlet.control.stacks import rollback, verdict, waiting
 from swarmlet.control.stacks.last_steps import LastSteps
-from swarmlet.control.stacks.plan_timers import PlanTimers
+from swarmlet.control.stacks.plan_timers import PlanTimers, timers_of
 from swarmlet.control.stacks.repetition import unproven_recovery
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.rollback_plan import REST_AFTER_WRITE
@@ -25,9 +24,8 @@ from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.objects import THE_CLUSTER, Author, Service
 from swarmlet.model.paths import name_first
-from swarmlet.model.quantities import format_duration
 from swarmlet.model.specs import stack_of
-from swarmlet.model.stack_plans import PlanFailure
+from swarmlet.model.stack_plans import FailureCause, PlanFailure
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import (
@@ -55,18 +53,6 @@ CLIENT_SILENCE: Final = 30 * SECOND
 #: A failure that began in a version's first minute may take this long to become certain: by further
 #: crashes, or by the time that a task has to serve. After that, a deployment's success is final.
 FINAL_AFTER: Final = 600 * SECOND
-
-
-@dataclass
-class _Timers:
-    """The timers of an open deployment, by this leader's clock."""
-
-    id: str
-    started: Instant
-    written: Instant
-    waits: PlanTimers
-    version: int = 0
-    running_since: Instant | None = None
 
 
 def begin_rollback(  # noqa: PLR0913 - the fields of the new deployment
@@ -97,7 +83,7 @@ class DeploymentSupervisor:
 
     def __init__(self, new_id: Callable[[], str]) -> None:
         self._new_id = new_id
-        self._timers: dict[str, _Timers] = {}
+        self._timers: dict[str, PlanTimers] = {}
 
     @staticmethod
     def dirty(view: StoreView, change: ChangeSet) -> set[str]:
@@ -131,15 +117,8 @@ class DeploymentSupervisor:
                 if history and history[-1].needs_rollback and not running_plan(view, stack):
                     commands.append(self._begin_automatic_rollback(view, stack, history))
                 continue
-            timers = self._timers.get(stack)
-            if timers is None or timers.id != last.id or not steady_since <= timers.started <= now:
-                timers = self._timers[stack] = _Timers(
-                    last.id, started=now, written=now, waits=PlanTimers(last.id, now)
-                )
-            if timers.version != history[-1].version:
-                timers.version = history[-1].version
-                timers.written = now
-            commands += _OpenDeployment(view, stack, timers, now).decide()
+            timers = timers_of(self._timers, stack, last.id, now, steady_since)
+            commands += _OpenVersion(view, stack, last, timers, now).decide()
             wakeups[stack] = Instant(now + CHECK_INTERVAL)
         return build_decision(commands, wakeups)
 
@@ -159,39 +138,45 @@ class DeploymentSupervisor:
         )
 
 
-class _OpenDeployment:
-    """Computes the next commands for a stack deployment that has not ended yet."""
+class _OpenVersion:
+    """Computes the next commands for a version whose outcome is not known yet."""
 
-    def __init__(self, view: StoreView, stack: str, timers: _Timers, now: Instant) -> None:
+    def __init__(
+        self, view: StoreView, stack: str, version: Deployment, timers: PlanTimers, now: Instant
+    ) -> None:
         self._view = view
         self._stack = stack
-        self._deployment = next(d for d in reversed(view.deployments[stack]) if d.id == timers.id)
-        #: The services that others have written during this rollback.
-        self._spared = changed_since(view, stack, self._deployment)
-        self._timers = timers
+        self._version = version
         self._now = now
+        self._plan = running_plan(view, stack)
+        #: The services that others have written during this rollback.
+        self._spared = changed_since(view, stack, version)
+        self._last_write = view.deployments[stack][-1].version
+        self._silent_for = timers.lasted(f"write {self._last_write}", now, holds=True)
+        self._services = [*filter(None, map(view.service_by_name, version.services))]
+        holds_stack = (version.atomic or version.is_rollback) and self._plan is None
+        terms = waiting.Terms(stack, self._services, version.timeout, version.atomic, holds_stack)
+        self._waiting = waiting.Wait(view, terms, timers, now)
 
     def decide(self) -> list[AnyCommand]:
+        version = self._version
         if is_removed(self._view, self._stack):
             # Docker's client prunes old services before it creates new ones, so a stack may be
             # empty for a moment. Its history must outlast that.
-            if self._now - self._timers.written <= SAME_DEPLOYMENT:
+            if self._silent_for <= SAME_DEPLOYMENT:
                 return []
-            return [DeleteDeployments(stack=self._stack, expect=self._timers.version)]
-        is_written = self._deployment.state is not DeploymentState.APPLYING
-        if self._deployment.is_rollback and not is_written:
-            # Its plan is at work. A long migration must not use up the time of its services.
-            self._timers.started = self._now
-            return []
+            return [DeleteDeployments(stack=self._stack, expect=self._last_write)]
+        is_written = version.state is not DeploymentState.APPLYING
+        if version.is_rollback and not is_written:
+            return []  # a long migration must not use up the time of its services
+        self._waiting.time_used(counts=True)
         if self._spared:
             if is_written and not self._last_steps.leaving:
                 return self._give_way()
-            if self._now - self._timers.written < REST_AFTER_WRITE:
+            if self._silent_for < REST_AFTER_WRITE:
                 return []
-        plan = running_plan(self._view, self._stack)
-        if plan is not None and plan.id == self._deployment.id:
-            # The plan ends its version, but leaves the obsolete services of an atomic one to this.
-            return self._watch_services() if is_written and self._deployment.atomic else []
+        if self._plan is not None and self._plan.id == version.id:
+            return []
         return self._watch_services() if is_written else self._watch_client()
 
     def _give_way(self) -> list[AnyCommand]:
@@ -202,128 +187,92 @@ class _OpenDeployment:
 
     def _watch_client(self) -> list[AnyCommand]:
         """Fail a deployment whose client is gone, or an atomic one as soon as a service fails."""
-        if self._deployment.atomic:
-            failure = verdict.written_failure(self._view, self._deployment)
-            if failure:
-                return self._fail(failure)
-        if self._now - self._timers.written > CLIENT_SILENCE:
-            return self._fail(_failure("its client left before it sent all services"))
+        if self._version.atomic and (failed := verdict.written_failure(self._view, self._version)):
+            return self._fail(waiting.failure_by(failed))
+        if self._silent_for > CLIENT_SILENCE:
+            reason = "its client left before it sent all services"
+            return self._fail(PlanFailure(FailureCause.CANCELLED, reason))
         return []
 
     def _watch_services(self) -> list[AnyCommand]:
-        """Judge a deployment whose services are all written: end it, or record its progress."""
-        timers = self._timers
-        now = self._now
+        """End a version whose services are all written, or record its progress."""
+        version = self._version
         # Other removals come last. But the deployment would wait for these in vain.
         if in_the_way := self._last_steps.in_the_way():
             return self._take_last_step(in_the_way)
 
-        worst = verdict.judge(self._view, self._stack, self._deployment)
-        if worst.progress is Readiness.RUNNING:
-            worst = self._unproven_recovery() or worst
-        progress = worst.progress
-        if progress is not Readiness.RUNNING and self._is_disturbed_after_coming_up():
+        awaited = verdict.awaited_by(self._view, self._stack, version) or self._unproven_recovery()
+        has_settled = self._waiting.has_settled(awaited, self._monitor_period())
+        if not awaited:
+            return self._finish(has_settled=has_settled)
+        if self._is_disturbed_after_coming_up():
             return self._set_state(DeploymentState.SUCCEEDED)
-        if progress is Readiness.FAILED:
-            return self._fail(worst)
-        if ending := self._make_room(worst):
-            return ending
-
-        # The timeout begins anew while time passes as intended. A release may wait for its
-        # promotion, and a service for its start, for any time. And nobody has chosen the time limit
-        # of a rollback or an inferred deployment, so a slow update that meets no obstacle must not
-        # fail by it.
-        has_default_limit = self._deployment.inferred or self._deployment.is_rollback
-        is_only_slow = has_default_limit and progress is Readiness.STARTING
-        if progress in {Readiness.IN_RELEASE, Readiness.STOPPED} or is_only_slow:
-            timers.started = now
-
-        # A task that crashes seconds after its start runs for a moment. So success needs an
-        # unbroken time of running.
-        is_running = progress is Readiness.RUNNING
-        timers.running_since = (timers.running_since or now) if is_running else None
-        if timers.running_since is not None:
-            return self._finish(is_monitored=now - timers.running_since >= self._monitor_period())
         # Its command has seen it come up, and has not waited for Docker's monitor period.
-        if worst.is_monitored and self._deployment.state is DeploymentState.MONITORING:
+        if version.state is DeploymentState.MONITORING and all(v.is_monitored for v in awaited):
             return []
-        return self._time_out(worst) or self._set_state(DeploymentState.CONVERGING)
+        failure = self._waiting.failure(awaited, time_counts=not self._is_meant_to_last(awaited))
+        if failure is None:
+            return self._set_state(DeploymentState.CONVERGING)
+        if failure.cause is FailureCause.OVERTAKEN and not version.atomic:
+            return self._set_state(DeploymentState.SUPERSEDED, failure.message)
+        return self._fail(failure)
+
+    def _is_meant_to_last(self, awaited: Sequence[Verdict]) -> bool:
+        """Whether time passes as intended, so that the timeout must begin anew.
+
+        A release may wait for its promotion, and a service for its start, for any time. And nobody
+        has chosen the timeout of a rollback or an inferred deployment, so a slow update that meets
+        no obstacle must not fail by it.
+        """
+        progress = max(awaited, key=lambda each: each.distance).progress
+        has_default_limit = self._version.inferred or self._version.is_rollback
+        is_only_slow = has_default_limit and progress is Readiness.STARTING
+        return progress in {Readiness.IN_RELEASE, Readiness.STOPPED} or is_only_slow
 
     def _is_disturbed_after_coming_up(self) -> bool:
         """Whether all services have come up, and one was then stopped, moved or lost.
 
         As when the next deployment follows, only a failure that is blamed on it counts from then.
         """
-        version = self._deployment
+        version = self._version
         if version.state is not DeploymentState.MONITORING or version.atomic or version.is_rollback:
             return False
         services = stack_services(self._view, self._stack)
         return any(siblings.was_taken_away(self._view, s, version.written_at) for s in services)
 
-    def _make_room(self, worst: Verdict) -> list[AnyCommand]:
-        """End an atomic deployment or a rollback that only keeps its correction waiting.
+    def _unproven_recovery(self) -> list[Verdict]:
+        found = unproven_recovery(self._view, self._stack, self._version, self._services, self._now)
+        return [found] if found else []
 
-        They hold their stack also without a plan, or after its end.
-        """
-        view = self._view
-        version = self._deployment
-        if not (version.atomic or version.is_rollback):
-            return []
-        waits = self._timers.waits
-        unhealthy = giving_way.long_unhealthy(view, version.services, waits, self._now)
-        stuck_for = waits.lasted("stuck", self._now, holds=worst.is_stuck)
-        if running_plan(view, self._stack) or not giving_way.may_be_corrected(view, self._stack):
-            return []
-        services = filter(None, map(view.service_by_name, version.services))
-        if any(is_at_work(view, service) for service in services):
-            return []
-        if version.atomic and stuck_for > giving_way.GIVES_WAY_AFTER:
-            return self._fail(worst.with_ending("; another command waits for the stack"))
-        if not (unhealthy and giving_way.is_corrected(view, self._stack)):
-            return []
-        state = DeploymentState.FAILED if version.atomic else DeploymentState.SUPERSEDED
-        return self._set_state(state, giving_way.describe(unhealthy))
-
-    def _unproven_recovery(self) -> Verdict | None:
-        deployment = self._deployment
-        services = filter(None, map(self._view.service_by_name, deployment.services))
-        return unproven_recovery(self._view, self._stack, deployment, services, self._now)
-
-    def _finish(self, *, is_monitored: bool) -> list[AnyCommand]:
+    def _finish(self, *, has_settled: bool) -> list[AnyCommand]:
         """End a running deployment. Services are removed last, since newer tasks may need them."""
         leaving = self._last_steps.leaving
         # A deployment's obsolete services must outlast its monitoring, in case it is taken back.
-        if leaving and (is_monitored or self._deployment.is_rollback):
+        if leaving and (has_settled or self._version.is_rollback):
             return self._take_last_step(leaving)
-        if not is_monitored:
+        if not has_settled:
             return self._set_state(DeploymentState.MONITORING)
         return self._set_state(DeploymentState.SUCCEEDED)
 
     @cached_property
     def _last_steps(self) -> LastSteps:
-        return LastSteps(self._view, self._stack, self._deployment, self._now)
+        return LastSteps(self._view, self._stack, self._version, self._now)
 
     def _take_last_step(self, services: Sequence[Service]) -> list[AnyCommand]:
-        result = self._last_steps.take(services)
-        if isinstance(result, PlanFailure):
-            return self._fail(_failure(result.message, result.service))
-        return [*result]
+        step = self._last_steps.take(services)
+        if isinstance(step, PlanFailure):
+            return self._fail(step)
+        return [step] if step else []
 
     def _monitor_period(self) -> int:
-        services = filter(None, map(self._view.service_by_name, self._deployment.changes))
+        services = filter(None, map(self._view.service_by_name, self._version.changes))
         return max(MONITOR, longest_monitor(service.spec for service in services))
 
-    def _time_out(self, awaited: Verdict) -> list[AnyCommand]:
-        limit = self._deployment.timeout
-        if not limit or self._now - self._timers.started <= limit:
-            return []
-        return self._fail(awaited.with_ending(f", after {format_duration(limit)}"))
-
-    def _fail(self, failure: Verdict) -> list[AnyCommand]:
-        return [_fail_command(self._stack, self._deployment, failure)]
+    def _fail(self, failure: PlanFailure) -> list[AnyCommand]:
+        return [_fail_command(self._stack, self._version, failure)]
 
     def _set_state(self, state: DeploymentState, message: str = "") -> list[AnyCommand]:
-        last = self._deployment
+        last = self._version
         if state is last.state:
             return []
         return [
@@ -351,20 +300,16 @@ def _late_failures(
             continue
         if (found := verdict.late_failure(view, service)) and found[0] in may_fail:
             number, failure = found
-            yield _fail_command(stack, successes.pop(number), failure)
+            yield _fail_command(stack, successes.pop(number), waiting.failure_by(failure))
 
 
-def _fail_command(stack: str, deployment: Deployment, failure: Verdict) -> SetDeploymentState:
+def _fail_command(stack: str, deployment: Deployment, failure: PlanFailure) -> SetDeploymentState:
     return SetDeploymentState(
         stack=stack,
         id=deployment.id,
         expect=deployment.version,
         state=DeploymentState.FAILED,
-        message=failure.reason,
-        plain_message=failure.plain_reason or failure.reason,
+        message=failure.message,
+        plain_message=failure.plain_message or failure.message,
         failed_service=failure.service,
     )
-
-
-def _failure(reason: str, service: str = "") -> Verdict:
-    return Verdict(Readiness.FAILED, reason, service=service)

@@ -65,6 +65,11 @@ class Verdict(NamedTuple):
     #: It is STARTING only for Docker's monitor period: all tasks of its update serve.
     is_monitored: bool = False
 
+    @property
+    def distance(self) -> tuple[Readiness, bool]:
+        """How far a service is from running. One that is only monitored is the nearest."""
+        return (Readiness.RUNNING, True) if self.is_monitored else (self.progress, False)
+
     def of(self, name: str) -> "Verdict":
         """A copy of this verdict whose reasons begin with the name of the service."""
         plain_reason = self.plain_reason or self.reason
@@ -80,6 +85,12 @@ class Verdict(NamedTuple):
 
 def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
     """The verdict on the service that is furthest from running."""
+    verdicts = awaited_by(view, stack, deployment)
+    return max(verdicts, key=lambda each: each.distance, default=Verdict(Readiness.RUNNING))
+
+
+def awaited_by(view: StoreView, stack: str, deployment: Deployment) -> list[Verdict]:
+    """The verdicts on those services of a version that do not run yet."""
     names = deployment.services
     if deployment.inferred:
         names = tuple(sorted(service.spec.name for service in stack_services(view, stack)))
@@ -88,18 +99,12 @@ def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
         spared = changed_since(view, stack, deployment)
         names = tuple(name for name in names if name not in spared)
 
-    worst = Verdict(Readiness.RUNNING)
-    for service in filter(None, map(view.service_by_name, names)):
-        name = service.spec.name
-        verdict = judge_service(view, service, deployment.changes.get(name))
-        if _distance(verdict) > _distance(worst):
-            worst = verdict.of(name)
-    return worst
-
-
-def _distance(verdict: Verdict) -> tuple[Readiness, bool]:
-    """How far a service is from running. One that is only monitored is the nearest."""
-    return (Readiness.RUNNING, True) if verdict.is_monitored else (verdict.progress, False)
+    verdicts = (
+        judge_service(view, service, deployment.changes.get(name)).of(name)
+        for name in names
+        if (service := view.service_by_name(name))
+    )
+    return [each for each in verdicts if each.progress is not Readiness.RUNNING]
 
 
 def written_failure(view: StoreView, deployment: Deployment) -> Verdict | None:
