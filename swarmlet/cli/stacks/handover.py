@@ -58,8 +58,7 @@ class Handover:
         app, turn, options = self._app, self._turn, self._options
         turn.check_again = options.check_again
         if turn.kind is PlanKind.DEPLOYMENT:
-            turn.changes_nothing = self._preparation.changes_nothing
-            turn.writes_nothing = self._preparation.writes_nothing
+            turn.preview = self._preparation.quiet_preview
         first = self._hand_over()
         for other in turn.ahead if options.replaces else ():
             app.warn(f"this replaces {describe(other)}")

@@ -161,17 +161,8 @@ class Preparation:
     def warn_of_loose_journals(self, specs: Iterable[ServiceSpec]) -> None:
         self._warn(journal_warnings(self._app, specs))
 
-    def changes_nothing(self) -> bool:
-        """Whether the stack has the wanted specs already, or gets them from the plan that runs."""
-        plan = self._quiet_preview()
-        return plan is not None and plan.changes_nothing
-
-    def writes_nothing(self) -> bool:
-        """Whether the stack has the wanted specs already, and keeps them."""
-        plan = self._quiet_preview()
-        return plan is not None and plan.changes_nothing and plan.writes_nothing
-
-    def _quiet_preview(self) -> PlanPreview | None:
+    def quiet_preview(self) -> PlanPreview | None:
+        """The plan for the stack as it is now, without uploading anything."""
         if not self._options.manager_plans:
             return None
         quiet = copy.copy(self._app)

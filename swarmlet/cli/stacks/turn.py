@@ -32,6 +32,7 @@ from swarmlet.model.api.wanted_stacks import (
     BegunPlan,
     DeployRequest,
     LifecycleRequest,
+    PlanPreview,
 )
 from swarmlet.model.api.work import WorkSubject, work_id
 from swarmlet.model.api_routes import Nothing, Reply, Request, TypedRoute
@@ -84,10 +85,8 @@ class Turn:
         self.jobs_run: tuple[str, ...] = ()
         #: Repeats the command's own checks after a wait. It may raise SwarmletError.
         self.check_again: Callable[[], object] = lambda: None
-        #: Whether the command asks for nothing new. No plan gives way to it then.
-        self.changes_nothing: Callable[[], bool] = lambda: False
-        #: Whether it has no step to take. The manager may then let it pass the line.
-        self.writes_nothing: Callable[[], bool] = lambda: False
+        #: Fetches what the command would do to the stack as it is now, if the manager can tell.
+        self.preview: Callable[[], PlanPreview | None] = lambda: None
         self._app = app
         self._asked_at = turns.now
         self._is_in_line = False
@@ -153,10 +152,8 @@ class Turn:
     ) -> Reply:
         for _ in range(ATTEMPTS):
             with self._leaving_line_on(BaseException):
-                must_wait = self.has_waited or (self.ahead and not self.writes_nothing())
-                if must_wait and not replaces:
-                    self._wait(timeout)
-                    self.check_again()
+                if (self.has_waited or self.ahead) and not replaces:
+                    self._wait_unless_idle(timeout)
                 request = work_out()
             with self._leaving_line_on(RemoteError):
                 if answer := self._send(route, request):
@@ -204,9 +201,18 @@ class Turn:
         ident = work_id(WorkSubject.STACK, self.stack, self.id)
         return f"follow it: swarmlet work follow {ident}; cancel it: swarmlet work cancel {ident}"
 
-    def _wait(self, timeout: float | None) -> None:
+    def _wait_unless_idle(self, timeout: float | None) -> None:
+        """Wait in line. A command without a step to take first asks the manager to let it pass."""
+        plan = self.preview()
+        # No plan gives way to a command that asks for nothing new.
+        changes_nothing = plan is not None and plan.changes_nothing
+        is_idle = plan is not None and changes_nothing and plan.writes_nothing
+        if self.has_waited or not is_idle:
+            self._wait(TurnRequest(kind=self.kind, changes_nothing=changes_nothing), timeout)
+            self.check_again()
+
+    def _wait(self, place: TurnRequest, timeout: float | None) -> None:
         app = self._app
-        place = TurnRequest(kind=self.kind, changes_nothing=self.changes_nothing())
         self.has_waited = self._is_in_line = True
         next(poll(app, lambda: self.ask(plan_routes.JOIN_LINE, place)))
         shown = ""

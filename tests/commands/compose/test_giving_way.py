@@ -1,7 +1,8 @@
 """Nobody waits for what is known: an outdated wait, a harmless command, or a stack too large."""
 
 import pytest
-from swarmlet.cli.stacks.preparation import Preparation
+from swarmlet.cli.stacks import turn
+from swarmlet.model.api.plan_routes import TurnRequest
 
 from tests.commands.compose.test_plans import Site
 from tests.commands.stacks.shop import error_of
@@ -79,7 +80,8 @@ def test_a_deployment_that_waits_for_health_does_not_give_way_to_its_own_repetit
 
 def test_a_slow_deployment_does_not_give_way_to_a_command_of_an_older_release(shop, monkeypatch):
     first = never_healthy(shop, "--atomic")
-    monkeypatch.setattr(Preparation, "changes_nothing", lambda _: None)  # it does not say
+    # It does not say whether it changes anything.
+    monkeypatch.setattr(turn, "TurnRequest", lambda kind, **_: TurnRequest(kind=kind))
     shop.deploy(with_database("deaf:1"), "--timeout=40s", status=9)
     assert "gave way" not in first.err
 
@@ -107,6 +109,14 @@ def test_an_up_that_changes_nothing_does_not_wait_for_a_migration(cluster, optio
     site.end_migration()
     assert site.status_of(release) == 0
     assert site.versions() == {"web": 2, "worker": 2}
+
+
+def test_an_up_asks_for_one_preview_before_it_waits(cluster):
+    site = Site(cluster)
+    site.migrating(2)
+    paths = []
+    site.in_line(3, on_request=lambda _, request: paths.append(request.path))
+    assert len([path for path in paths if path.endswith("/preview")]) == 1
 
 
 def test_an_up_that_changes_nothing_yet_does_not_pass_the_deployment_that_it_reverts(cluster):
