@@ -19,7 +19,8 @@ _DIFFERENCES: Final = {
     "long syntax only under [`as-docker`](../compose.md#run-an-install-script-that-calls-docker).",
     "`config`": "It keeps the sections in the file's order, leaves commands as they were written, "
     "and always indents YAML by two spaces.",
-    "`cp`": "It needs a running container. Outside `as-docker`, one replica gets the copy.",
+    "`cp`": "A service that mounts secrets or read-only sent files must be running. Outside "
+    "`as-docker`, one replica gets the copy.",
     "`create`, `up --no-start`": "They fail for a service that exists with other settings. "
     "A created service has no container until it starts.",
     "`down -v`": "It asks first; in scripts, add `--yes`.",
@@ -27,7 +28,8 @@ _DIFFERENCES: Final = {
     "`kill`": "`KILL` and `TERM` stop a service within its `stop_grace_period`. "
     "Other signals need `sh` in the image.",
     "`logs`": "It also shows earlier containers, even after `down -v`; `--since` leaves them out. "
-    "With `-f`, it goes on when a container ends.",
+    "`--tail` counts each start of a container separately. With `-f`, it goes on when a container "
+    "ends.",
     "`ps`": "It shows only the file's command, health check and published ports, not the image's. "
     "It lists no one-off and no sleeping service, and heeds `psFormat` only under `as-docker`.",
     "`run -d`": "It needs an admin. "

@@ -38,7 +38,7 @@ from swarmlet.api.handler import (
 from swarmlet.api.http import proxy
 from swarmlet.api.http.exchange import ClientGone, Exchange, ResponseTruncated
 from swarmlet.api.http.http1 import HttpLimits, HttpServer
-from swarmlet.api.routes import container_gate, containers, scripts
+from swarmlet.api.routes import container_gate, containers, scripts, stopped_copies
 from swarmlet.api.routes.remote_containers import (
     COMMAND_SECONDS,
     ContainerRouter,
@@ -172,6 +172,9 @@ class Api:
                     exchange, await self._container_gate.create_exec(call, permitted)
                 )
                 return
+        is_copy = segments[::2] == ("containers", "archive")
+        if is_copy and (task := self._remote_containers.find_task(segments[1])):
+            await stopped_copies.require_copy(call, task, parse_query(query).get("path", ""))
         if exchange.request.method == "GET" and is_inspection(segments):
             await self._respond(exchange, await self._inspect(call, segments[1], location, query))
         elif location.node_id:

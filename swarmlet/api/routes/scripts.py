@@ -4,7 +4,6 @@ Only its connections see all nodes, and Compose's names. A proxy or a log shippe
 must go on seeing the containers of its own node.
 """
 
-import posixpath
 from collections.abc import Callable
 from typing import Final
 
@@ -27,7 +26,7 @@ from swarmlet.engine.core.attachments import is_detached
 from swarmlet.engine.core.convert import task_id_of
 from swarmlet.engine.core.volumes import anonymous_volumes
 from swarmlet.engine.remote_proxy import MAY_ASK, MAY_ASK_OF_ONE_OFFS
-from swarmlet.errors import DataOutOfReach, EngineError, FailedPrecondition, NotFound, Unavailable
+from swarmlet.errors import EngineError, FailedPrecondition, NotFound, Unavailable
 from swarmlet.model.access.roles import Permission
 from swarmlet.model.api.services import StartQuery
 from swarmlet.model.api_routes import Nothing
@@ -35,7 +34,6 @@ from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.json_types import Json
 from swarmlet.model.naming import STACK_LABEL
 from swarmlet.model.objects import TaskState
-from swarmlet.model.system_paths import is_within
 from swarmlet.model.volumes.labels import is_opted_out
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.stopping import is_stopped
@@ -92,9 +90,6 @@ async def intercept(call: ApiCall, segments: tuple[str, ...]) -> ApiResponse | s
     if replica is None:
         return _path_of_one_off(view, request.method, segments)
     action = "rm" if is_removal else segments[2]
-    if (request.method, action) == ("PUT", "archive"):
-        folder = posixpath.join("/", call.query.get("path", ""))
-        _require_lasting_copy(call.unfiltered.view(), replica, folder)
     if action in MAY_ASK["containers"]:
         return f"/containers/{container_of(replica)}/{action}"
     if request.method == "POST" and action in {"stop", "start", "restart"}:
@@ -119,21 +114,6 @@ def _path_of_one_off(view: StoreView, method: str, segments: tuple[str, ...]) ->
             f"{segments[1]} is a one-off, which runs once; repeat docker compose run"
         )
     return "/".join(("/containers", one_off.container_id, *segments[2:]))
-
-
-def _require_lasting_copy(view: StoreView, replica: NamedReplica, folder: str) -> None:
-    """Refuse a copy into a container that never runs again, unless it goes into a mount."""
-    if replica.task is None or has_process(replica.task):
-        return
-    if outlasts_restart(view, replica.task, is_stopped_first=True):
-        return
-    targets = [mount.target for mount in replica.task.spec.container.mounts]
-    if not any(is_within(posixpath.normpath(folder), target) for target in targets):
-        raise DataOutOfReach(
-            f"{replica.name} is stopped, and will start in a new container without the files in "
-            f"{folder}; copy them after its start, or into a volume: "
-            f"docker cp FOLDER/. {replica.name}:MOUNT"
-        )
 
 
 def with_compose_names(view: StoreView, details: Json) -> Json:

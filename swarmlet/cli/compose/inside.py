@@ -10,6 +10,7 @@ from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import task_lookup
 from swarmlet.cli.common.options import FILE, F
 from swarmlet.cli.compose import one_offs
+from swarmlet.cli.compose.containers import list_containers
 from swarmlet.cli.compose.options import INDEX, SHORT_NAME, ignored, refused
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import NoSuchObject
@@ -123,7 +124,7 @@ class _CopyOptions(TypedDict):
 @click.argument("destination", type=FILE)
 @pass_app
 def copy(app: App, /, source: str, destination: str, **how: Unpack[_CopyOptions]) -> None:
-    """Copy a file or a folder into a running container, or out of it.
+    """Copy a file or a folder into a container, or out of it.
 
     Write the container's side as SERVICE:PATH. If the service has several replicas, only one gets
     the copy; under as-docker, all do. To copy out of a backup, use swarmlet cp --backup.
@@ -133,7 +134,11 @@ def copy(app: App, /, source: str, destination: str, **how: Unpack[_CopyOptions]
         service, path = cp.split_argument(argument)
         if not service:
             return [argument]
-        task = _task(ComposeProject(app, [service], needs_settings=False), service, how["index"])
+        project = ComposeProject(app, [service], needs_settings=False)
+        task = _task(project, service, how["index"])
+        if stopped := _stopped_tasks(app, project, how["index"]):
+            is_for_all = is_standing_in() and source != cp.STREAM
+            return [f"{each}:{path}" for each in (stopped if is_for_all else stopped[:1])]
         places = _running_places(app, task, service, path)
         is_for_all = is_standing_in() and not how["index"] and len(places) > 1
         if not is_for_all or source == cp.STREAM:  # stdin is read only once
@@ -144,6 +149,15 @@ def copy(app: App, /, source: str, destination: str, **how: Unpack[_CopyOptions]
     first = in_full(source)[0]
     for each in in_full(destination):
         cp.copy_between(app, first, each, options)
+
+
+def _stopped_tasks(app: App, project: ComposeProject, index: int) -> list[str]:
+    """The full names of the tasks with the chosen containers, if all of these are stopped."""
+    service = project.deployed[project.named[0]].details
+    chosen = [each for each in list_containers(app.client, [service]) if index in {0, each.number}]
+    if not all(each.is_down for each in chosen):
+        return []
+    return [f"{service.spec.name}.{each.number}.{each.task.id}" for each in chosen if each.id]
 
 
 def _running_places(app: App, task: str, service: str, path: str) -> list[str]:

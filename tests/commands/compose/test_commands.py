@@ -48,8 +48,9 @@ def test_run_creates_no_service_on_an_older_manager_which_would_start_it(compose
 
 
 @pytest.mark.usefixtures("with_data", "running")
-def test_cp_says_how_to_edit_a_file_of_a_service_that_does_not_run(compose):
-    compose("stop db")
+def test_cp_says_how_to_edit_a_file_of_a_service_that_has_no_container(compose):
+    compose("down")
+    compose("create db")
     assert "--entrypoint tee db /data/conf <FILE" in compose("cp a db:/data/conf", 3).err
 
 

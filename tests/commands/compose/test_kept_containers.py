@@ -9,6 +9,7 @@ from swarmlet.model.objects import Node
 from swarmlet.state.store import StoreView
 
 from tests.commands.outages import restart_daemon, take_down
+from tests.fakes.fake_engine import Refusal
 from tests.sim.cluster.keeper import BACKUPS
 from tests.sim.cluster.laptop.blocking import wait
 
@@ -526,3 +527,33 @@ class TestAFileThatIsMountedAlone:
         self.edit(shop)
         assert "is not applied" not in compose(line).err
         assert self.in_cluster(shop) == "second"
+
+
+def test_files_are_copied_into_a_stopped_container_and_out_of_it(shop, compose):
+    write(shop)
+    compose("up -d")
+    folder = shop.engine.files.folder(running(shop))
+    (folder / "dump").write_text("rows")
+    compose("stop")
+    compose("cp web:/dump here")
+    compose("cp here web:/again")
+    assert (folder / "again").read_text() == "rows"
+    shop.run("node update --availability=pause n1")  # its container is not sure to start again
+    assert "will start in a new container" in compose("cp here web:/lost", 1).err
+    assert not (folder / "lost").exists()
+
+
+def test_a_stopped_container_that_cannot_be_opened_is_not_said_to_lack_a_file(
+    shop, compose, monkeypatch
+):
+    def lacks_a_mount(*_):
+        raise Refusal(404, "Could not find the file in container")
+
+    write(shop)
+    compose("up -d")
+    first = running(shop)["Id"]
+    compose("stop")
+    monkeypatch.setattr(shop.engine.files, "answer", lacks_a_mount)
+    assert "cannot be opened without the files" in compose("cp web:/dump here", 1).err
+    del shop.engine.containers[first]
+    assert "has no container any more" in compose("cp web:/dump here", 1).err
