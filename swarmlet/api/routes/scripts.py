@@ -160,19 +160,16 @@ async def _change(call: ApiCall, replica: NamedReplica, action: str) -> None:
     service = replica.service
     view = call.backend.view()
     active = view.active_tasks(service.id)
-    if action == "start" and any(map(has_process, active)) and not is_stopped(view, service):
+    slots = {task.slot_key for task in active}
+    own = {replica.task.slot_key} if replica.task else slots
+    is_running = own <= slots and any(map(has_process, active)) and not is_stopped(view, service)
+    if action == "start" and is_running:
         return
-    if len({task.slot_key for task in active}) > 1:
+    # A replica that has ended counts too, or its stop would hit the one that still runs.
+    if slots and len(slots | own) > 1:
         raise FailedPrecondition(
             f"{replica.name} is one of several replicas, which {action} together; "
             f"use docker compose -p {replica.project} {action} {replica.service_name}"
-        )
-    newest = max(view.tasks_of_service(service.id), key=lambda task: task.created_at, default=None)
-    if action != "stop" and not active and newest and newest.status.state in _OWN_ENDS:
-        # The service would get no new task, and the script would wait in vain.
-        raise FailedPrecondition(
-            f"{replica.name} has ended by itself; to run it again, "
-            f"use docker compose -p {replica.project} up -d {replica.service_name}"
         )
     await _require_lasting_volumes(call, replica)
     call = replace(call, params={"id": service.id}, query={})
@@ -181,7 +178,7 @@ async def _change(call: ApiCall, replica: NamedReplica, action: str) -> None:
         members = (service, *view.sidecars_naming(service.spec.name))
         return not any(t.is_placed for each in members for t in view.tasks_of_service(each.id))
 
-    if action != "start":
+    if action == "stop" or (action == "restart" and active):
         await services.stop_service(call, Nothing())
         await _wait(call, replica, has_ended, "stopped")
     if action != "stop":
@@ -227,6 +224,15 @@ async def _start(call: ApiCall, replica: NamedReplica) -> None:
                 return True
         return False
 
+    view = call.backend.view()
+    newest = max(view.tasks_of_service(service.id), key=lambda task: task.created_at, default=None)
+    # The start of a stopped service forgets its failures, but not that it has completed.
+    ends = (
+        {TaskState.COMPLETE} if is_stopped(view, service) and not service.spec.is_job else _OWN_ENDS
+    )
+    if newest and newest.status.state in ends and not view.active_tasks(service.id):
+        # Without this, the service would get no new task, and the script would wait in vain.
+        await services.restart_service(call)
     await services.start_service(call, StartQuery())
     await _wait(call, replica, has_started, "started")
 

@@ -30,6 +30,7 @@ from swarmlet.model.api.services import NoRefusal, StartQuery
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.ids import generate_name
 from swarmlet.model.json_types import Json
+from swarmlet.model.kept_containers import restart_step
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.notices import WriteReply, texts_of
 from swarmlet.model.objects import Author, JobStatus, Service
@@ -205,6 +206,24 @@ async def update_service(call: ApiCall) -> ApiResponse:
     return await retry_on_conflict(
         lambda: _write(call, version, requested, author, rollback), tries=_TRIES
     )
+
+
+async def restart_service(call: ApiCall) -> None:
+    """Give a service new tasks with its stored settings, also in place of those that have ended."""
+    author = await service_history.identify_author(call)
+
+    async def write() -> None:
+        service = find_service(await fresh_view(call), call.params["id"])
+        policy.require_changeable(call, service)
+        template = service.spec.task_template
+        forced = template.force_update + restart_step(service.spec)
+        spec = replace(service.spec, task_template=replace(template, force_update=forced))
+        admitted = await admission.admit(call, spec, service, is_restored=True)
+        changed = with_new_spec(service, admitted.spec, call.backend.view(), call.backend.now())
+        command = PutService(service=changed, expect=service.version, author=author)
+        await policy.put_service(call, command)
+
+    await retry_on_conflict(write, tries=_TRIES)
 
 
 async def _write(

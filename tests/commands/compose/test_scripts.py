@@ -230,12 +230,33 @@ def test_a_container_that_a_script_stops_stays_stopped_until_the_script_starts_i
         assert "compose -p shop stop queue" in script("POST /containers/shop-queue-1/stop").body
         assert "compose -p shop rm" in script("DELETE /containers/front?force=1").body
 
-    shop.engine.end(shop.containers("web")[0]["Id"], 0)
-    cluster.sleep(10)
-    assert "front" not in names(script)
-    assert "compose -p shop up -d web" in script("POST /containers/front/start").body
-    shop.run("compose -p shop up -d web")
-    assert "front" in names(script)
+
+@pytest.mark.parametrize("status", [0, 1])
+def test_a_script_starts_a_container_again_that_has_ended_by_itself(script, shop, compose, status):
+    first = shop.containers("web")[0]["Id"]
+    for actions in (["start"], ["restart"], ["stop", "start"]):
+        shop.engine.end(first, status)
+        shop.cluster.sleep(10)
+        assert "front" not in names(script)
+        for action in actions:
+            assert script(f"POST /containers/front/{action}").ok
+        [started] = shop.containers("web")
+        assert started["Id"] == first
+    compose("up -d")
+    assert shop.containers("web")[0]["State"]["Pid"] == started["State"]["Pid"]
+
+
+def test_a_replica_that_has_ended_does_not_stand_for_the_one_that_runs(script, shop, compose):
+    shop.write(FILE.replace("restart: always, scale", 'restart: "no", scale'))
+    compose("up -d")
+    ended = script("GET /containers/shop-queue-1/json").body["Id"]
+    for machine in shop.cluster.machines.values():
+        if ended in machine.engine.containers:
+            machine.engine.end(ended, 0)
+    shop.cluster.sleep(10)
+    for action in ("start", "stop"):
+        assert "one of several replicas" in script(f"POST /containers/shop-queue-1/{action}").body
+    assert "shop-queue-2" in names(script)
 
 
 @pytest.fixture
