@@ -35,9 +35,9 @@ def _ends_all(app: App, turn: Turn, names: Container[str]) -> bool:
     """Whether a stop covers all running services of a stack that somebody else is changing.
 
     Such a stop does not wait for its turn. A stop of some services does, or it would leave half a
-    deployment.
+    deployment. Nor does it end another stop, whose command would fail although all has stopped.
     """
-    if not turn.ahead or turn.follows_removal:
+    if all(other.kind == PlanKind.STOP for other in turn.ahead) or turn.follows_removal:
         return False
     members = list_stack_services(app, turn.stack)
     return all(s.spec.name in names or s.stopped or is_sidecar(s.spec) for s in members)

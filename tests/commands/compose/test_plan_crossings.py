@@ -77,6 +77,15 @@ def test_a_deployment_ended_by_stop_or_down_does_not_say_that_services_start_aga
     assert "starts again" not in command.err
 
 
+def test_two_stops_of_a_whole_stack_at_once_both_succeed(site):
+    site.engine.shutdown_seconds = (5, 5)
+    first = site.cluster.start("compose", "stop")
+    site.cluster.sleep(1)
+    assert "this ends" not in site.run("compose stop").err
+    assert site.status_of(first) == 0, first.err
+    assert site.running() == []
+
+
 def test_a_repeated_restart_does_not_warn_that_it_undoes_a_change_by_hand(site):
     for _ in range(2):
         told = site.run("compose restart worker").err
