@@ -325,6 +325,8 @@ def test_a_script_copies_from_an_ended_one_off_until_it_removes_the_orphans(
     for _ in range(MOST_EXPENDABLE + 1):
         assert run("app", "true").returncode == 0
     eventually(lambda: len(one_offs(shop)) == MOST_EXPENDABLE + 1, "the oldest one is gone")
+    compose("up", "--pull=never", "--rehearse", "--remove-orphans", check=False)
+    assert len(one_offs(shop)) == MOST_EXPENDABLE + 1, "a rehearsal leaves production alone"
     compose("run", "--pull=never", "--remove-orphans", "app", "true")
     assert one_offs(shop) == []
     # The fixture's down -v must get past it.

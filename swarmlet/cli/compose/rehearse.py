@@ -35,6 +35,7 @@ from swarmlet.model.stack_plans import FailureCause
 from swarmlet.model.stack_rehearsals import RehearsalPhase
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
+from swarmlet.runtime.private_values import without_values
 
 #: Seconds for which the command waits for the removal of its copy, which goes on without it.
 _REMOVAL_WITHIN: Final = 120.0
@@ -212,7 +213,7 @@ class _Rehearsing:
             lines = last_lines(self._app, report.failed_task, LAST_LINES)
             hint = "  (end of its log)"
         for line in (*(f"  | {line}" for line in lines), hint) if lines else ():
-            console.echo(one_line(line), err=True)
+            console.echo(one_line(without_values(line, self._app.private_variables)), err=True)
 
     def _leave(self, report: RehearsalReport) -> None:
         """Say how to reach a copy that stays, or wait for its removal."""

@@ -164,7 +164,8 @@ def up(app: App, /, names: tuple[str, ...], **how: Unpack[_UpOptions]) -> int:
     )
     images = deploying.ImageChoice(how["pull"], how["build"], how["no_build"])
     loaded, options = deploying.choose_images(app, project, loaded, options, images)
-    one_offs.settle_orphans(app, project, removes=options.prune and not options.dry)
+    if not how["rehearse"]:
+        one_offs.settle_orphans(app, project, removes=options.prune and not options.dry)
     if how["no_start"]:
         idle = dict.fromkeys(selected, Treatment.IDLE)
         options = options._replace(goal=Goal.WRITTEN, atomic=False)

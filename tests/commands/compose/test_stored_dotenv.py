@@ -122,6 +122,14 @@ def test_the_log_of_a_failed_task_names_the_variable_too(shop):
     assert "| no answer from pg://u:${DB_PASSWORD}@db" in shop.cluster.finish(command).err
 
 
+def test_the_log_of_a_failed_rehearsal_names_the_variable_too(shop, compose):
+    store(shop, b"DB_PASSWORD=hunter2\n")
+    compose("up --wait")
+    shop.engine.logs.greetings["crashes:1"] = "no answer from pg://u:hunter2@db\n"
+    shop.write("services: {web: {image: 'crashes:1', env_file: .env}}")
+    assert "| no answer from pg://u:${DB_PASSWORD}@db" in compose("up --rehearse", 9).err
+
+
 def test_the_history_names_a_changed_file_and_the_stored_file_once(shop, compose):
     store(shop, b"KEY=hunter2\n")
     shop.write("services: {web: {image: '${IMAGE}', env_file: .env, volumes: ['./conf:/conf:ro']}}")

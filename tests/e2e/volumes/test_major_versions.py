@@ -62,6 +62,7 @@ name: app
 services:
   db:
     image: {image}
+    pull_policy: never
     stop_signal: SIGINT
     environment: {environment}
     volumes: ["{volume}:{data}"]
