@@ -297,15 +297,20 @@ def _append_deployment(
     number = history[-1].number + 1 if history else 1
     new = with_inherited_origins(new, history)
     new = replace(new, number=number, version=store.index, started_at=now, written_at=now)
-    _put_history(store, stack, (*_trimmed_history(history, (going_on or new).returns_to), new))
+    kept = _trimmed_history(store, history, (going_on or new).returns_to)
+    _put_history(store, stack, (*kept, new))
     standing.record(store, stack, standing_rules.history_trimmed)
     for old in ended:
         standing.record(store, stack, standing_rules.version_ended, old)
     standing.record(store, stack, standing_rules.version_begun)
 
 
-def _trimmed_history(history: list[Deployment], returns_to: int | None) -> list[Deployment]:
+def _trimmed_history(
+    view: StoreView, history: list[Deployment], returns_to: int | None
+) -> list[Deployment]:
     """Trim a stack's history to its limits, but keep what a rollback to ``returns_to`` needs."""
+    # A point is of no use without the version before it, so a busy day would end it early.
+    with_data = [each.number - 1 for each in history if each.point_id in view.return_points]
     kept = 2  # however large they are, or the latest deployment could not be undone
     size = 0
     versions = 0
@@ -318,8 +323,8 @@ def _trimmed_history(history: list[Deployment], returns_to: int | None) -> list[
         if not deployment.needs_rollback and deployment.author != THE_CLUSTER:
             versions += 1
         is_needed = returns_to is not None and deployment.number >= returns_to
-        is_within_limits = versions <= KEPT and count <= MAX_ENTRIES and size <= SPEC_BYTES
-        if is_needed or is_within_limits:
+        is_of_use = versions <= KEPT or any(deployment.number >= each for each in with_data)
+        if is_needed or (is_of_use and count <= MAX_ENTRIES and size <= SPEC_BYTES):
             kept = max(kept, count)
     return history[-kept:]
 
