@@ -39,6 +39,20 @@ class Supply(enum.StrEnum):
             return format_bytes(amount)
         return f"{amount} {self}"
 
+    def margin(self, size: int) -> float:
+        """A node that has ``size`` in all is short when less than this is free."""
+        share, largest = _MARGINS[self]
+        return min(size * share, largest)
+
+
+#: The margin is a share of the whole, up to an amount.
+_MARGINS: Final = {
+    Supply.MEMORY: (1 / 12, 1 << 30),
+    Supply.PROCESSES: (1 / 8, 4_000),
+    Supply.DISK: (1 / 20, 1 << 30),
+    Supply.INODES: (1 / 10, 50_000),
+}
+
 
 class SupplyHolder(msgspec.Struct, frozen=True, kw_only=True):
     """A task, by a name such as ``db.1``, and how much of a supply it held."""

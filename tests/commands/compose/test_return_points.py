@@ -6,10 +6,12 @@ import pytest
 import trio
 from msgspec.structs import replace
 from swarmlet.features.volumes.node import files, point_copies
+from swarmlet.features.volumes.node.quiesce import VolumeQuiescer
 from swarmlet.model.capabilities import RETURN_POINTS
 from swarmlet.model.objects import Node
 from swarmlet.model.return_points import KEPT_FOR
 from swarmlet.runtime.clock import SECOND
+from swarmlet.state.stacks import deployments
 
 from tests.commands.compose.returned import NEW, VOLUMES, Returned
 from tests.commands.compose.test_rehearse import DEPLOYER
@@ -155,6 +157,21 @@ def test_a_point_keeps_its_time_however_many_deployments_succeed_after_it(site):
         assert set(site.writes(volume)) & set(replaced[volume]) == set(at_point[volume])
 
 
+def test_a_point_keeps_its_version_in_the_history_for_its_time(site, monkeypatch):
+    monkeypatch.setattr(deployments, "KEPT", 2)
+    site.update()
+    at_point = site.at_point()
+    for number in range(4):
+        site.run(f"service update --env-add N={number} shop_web")
+    replaced = present(site)
+    site.run(f"{ROLL_BACK} --to=1")
+    for volume in VOLUMES:
+        assert set(site.writes(volume)) & set(replaced[volume]) == set(at_point[volume])
+    site.cluster.until(lambda: not site.points())
+    site.run("service update --env-add N=last shop_web")
+    assert len(site.history()) == 3
+
+
 def test_a_later_point_does_not_stand_in_for_one_that_is_gone(site, monkeypatch):
     site.cluster.add_images("completes:3")
     monkeypatch.setattr("swarmlet.model.return_points.KEPT_FOR", 120 * SECOND)
@@ -272,6 +289,21 @@ def test_a_lack_of_room_fails_only_a_deployment_that_has_asked_for_the_point(sit
     assert "shop_rows has no point to return to" in error_of(refused)
     assert site.images()["migrate"] == "completes:2"
     site.cluster.until(lambda: site.running() == ["db", "web"])
+
+
+@pytest.mark.parametrize(("setting", "status"), [("", 0), ("return-point: true", 1)])
+def test_no_point_is_taken_that_would_make_its_node_short(
+    make_cluster, monkeypatch, setting, status
+):
+    """A node that is short drops all its points, the earlier ones too."""
+    site = Returned(make_cluster(), db=setting)
+    (site.engines["shop_rows"].folder("shop_rows") / "table").write_bytes(bytes(2 << 20))
+    disk = shutil.disk_usage("/")._replace(total=40 << 30, free=(1 << 30) + (1 << 20))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
+    monkeypatch.setattr(files, "free_space", returning(disk.free))
+    monkeypatch.setattr(VolumeQuiescer, "can_clone", returning(False))
+    assert "too little disk space" in site.update(status).err
+    assert site.point_folders() == []
 
 
 def test_if_one_volume_cannot_be_fetched_none_is_replaced(site):

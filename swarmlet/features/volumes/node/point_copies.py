@@ -5,6 +5,7 @@ seen all of them paused, so all copies are of that moment.
 """
 
 import os
+import shutil
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import asynccontextmanager
@@ -33,6 +34,7 @@ from swarmlet.features.volumes.node.postgres.folder import DataFolder
 from swarmlet.features.volumes.node.quiesce import FEW_FILES, VolumeQuiescer
 from swarmlet.features.volumes.node.rehearsal_copies import Reading
 from swarmlet.features.volumes.node.storage import VolumeStorage
+from swarmlet.model.pressure import Supply
 from swarmlet.model.return_points import RETURN_POINT
 from swarmlet.model.volumes.databases import volume_of
 from swarmlet.model.volumes.requests import SNAPSHOTS
@@ -43,6 +45,7 @@ from swarmlet.runtime.clock import Instant
 SMALL: Final = 256 << 20
 
 _ASK: Final = f"{RETURN_POINT.name}=true asks for it"
+_NO_ROOM: Final = "its node has too little disk space"
 _MAX_REASON: Final = 300
 
 
@@ -132,7 +135,15 @@ class PointCopies:
     async def _choose(self, request: TakePoint, missing: dict[str, str]) -> list[PointGroup]:
         """The groups that are asked for, and those that cost little time and room."""
         quiescer = VolumeQuiescer(self._storage, self._agent.pauser)
-        chosen = [group for group in request.groups if group.is_required]
+        chosen: list[PointGroup] = []
+        asked_for = 0
+        for group in (group for group in request.groups if group.is_required):
+            folders = [await self._storage.folder(name) for name in group.names]
+            if not await quiescer.can_clone(group.names):
+                asked_for += sum([(await files.scan(each)).changed_size for each in folders])
+            if await _spare_space(folders[0]) < asked_for:
+                raise FailedPrecondition(_NO_ROOM)
+            chosen.append(group)
         total = 0
         for group in (group for group in request.groups if not group.is_required):
             folders = [await self._storage.folder(name) for name in group.names]
@@ -140,9 +151,11 @@ class PointCopies:
             names = [name for each in (*chosen, group) for name in each.names]
             if size is None or (total + size > SMALL and not await quiescer.can_clone(names)):
                 missing |= dict.fromkeys(group.names, f"its copy would take too long; {_ASK}")
+                continue
             # The return needs the room once more, and the services go on writing.
-            elif await files.free_space(folders[0]) < 3 * (total + size) + 2 * files.RESERVE:
-                missing |= dict.fromkeys(group.names, "its node has too little disk space")
+            needed = asked_for + 3 * (total + size) + 2 * files.RESERVE
+            if await _spare_space(folders[0]) < needed:
+                missing |= dict.fromkeys(group.names, _NO_ROOM)
             else:
                 chosen.append(group)
                 total += size
@@ -188,3 +201,9 @@ def _size_of_few(folders: Sequence[Path]) -> int | None:
     entries = (status for folder in folders for _, status in files.walk(os.fsencode(folder)))
     found = list(islice(entries, FEW_FILES + 1))
     return sum(status.st_size for status in found) if len(found) <= FEW_FILES else None
+
+
+async def _spare_space(folder: Path) -> float:
+    """What a disk can take before its node is short, and drops all of its points."""
+    disk = await trio.to_thread.run_sync(shutil.disk_usage, folder)
+    return await files.free_space(folder) - Supply.DISK.margin(disk.total)

@@ -17,9 +17,6 @@ from swarmlet.node.pressure.core.data_ranks import DataRank
 
 
 class _Scale(NamedTuple):
-    #: The margin is this share of the whole, up to ``largest_margin``.
-    share: float
-    largest_margin: int
     #: The use per second that the next look must come in time for.
     fast_use: int
     #: Seconds after which growth no longer counts.
@@ -28,10 +25,10 @@ class _Scale(NamedTuple):
 
 #: Data that grows for months is no fault of its task, so on a disk only the last hour counts.
 _SCALES: Final = {
-    Supply.MEMORY: _Scale(1 / 12, 1 << 30, 200 << 20),
-    Supply.PROCESSES: _Scale(1 / 8, 4_000, 1_000),
-    Supply.DISK: _Scale(1 / 20, 1 << 30, 200 << 20, 3_600),
-    Supply.INODES: _Scale(1 / 10, 50_000, 10_000, 3_600),
+    Supply.MEMORY: _Scale(200 << 20),
+    Supply.PROCESSES: _Scale(1_000),
+    Supply.DISK: _Scale(200 << 20, 3_600),
+    Supply.INODES: _Scale(10_000, 3_600),
 }
 
 #: Seconds between two looks: while the level moves, while it rests, and with ample room.
@@ -59,8 +56,7 @@ class SupplyLevel(NamedTuple):
 
     @property
     def margin(self) -> float:
-        scale = _SCALES[self.supply]
-        return min(self.size * scale.share, scale.largest_margin)
+        return self.supply.margin(self.size)
 
     @property
     def spare(self) -> int:
