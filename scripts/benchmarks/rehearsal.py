@@ -78,6 +78,7 @@ def project(version: int) -> str:
         "image": "busybox:lab",
         "restart": "always",
         "command": "httpd -f",
+        "expose": ["80"],
         "depends_on": {"migrate": {"condition": "service_completed_successfully"}},
     }
     services = {"db": db, "migrate": migrate, "web": web}

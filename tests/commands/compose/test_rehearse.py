@@ -202,6 +202,22 @@ class TestAfterThePlan:
         unawaited.run("compose stop")
         assert "waiting for shop_web" not in unawaited.rehearse().err
 
+    def test_a_new_migration_that_nothing_waits_for_is_watched(self, site):
+        site.engine.works_longer = {"crashes": 40}
+        new = '  fix: {<<: *app, image: "${FIX}", depends_on: [db]}\nconfigs: {site'
+        site.write(FILE.replace("configs: {site", new))
+        assert "shop_fix: non-zero exit (1)" in error_of(site.rehearse(status=9, FIX="crashes:1"))
+        site.rehearse(FIX="completes:1")
+
+    def test_only_a_service_without_a_port_or_a_check_must_run_for_its_first_minute(self, site):
+        text = FILE.replace('expose: ["5432"]', "")
+        site.write(text.replace("#VERIFY", "deploy: {x-swarmlet: {backup: {verify-command: x}}}"))
+        said = site.rehearse("--wait-timeout=30").err
+        assert "waiting for shop_db: it has no port or health check" in said
+        assert "waiting for shop_web" not in said
+        site.write(text.replace("#VERIFY", "healthcheck: {test: [CMD, x], interval: 1s}"))
+        assert "waiting for" not in site.rehearse().err
+
     def test_a_slow_crash_loop_fails_and_a_single_crash_passes(self, site):
         site.engine.works_longer = {"crashes": 20, "completes": 25}
         site.engine.programs["writes:1"] = "crashes"

@@ -8,11 +8,14 @@ from typing import NamedTuple
 
 from swarmlet.control import restart
 from swarmlet.control.outcomes.judge import outcome_of
+from swarmlet.control.outcomes.trial import FIRST_MINUTE
 from swarmlet.control.stacks.rehearsals.members import Original
 from swarmlet.model.defaults import restart_policy
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.outcomes import OutcomeState
 from swarmlet.model.quantities import format_duration
+from swarmlet.model.releases import has_health_check
+from swarmlet.model.serving import readiness_check
 from swarmlet.model.stack_plans import FailureCause, PlanFailure
 from swarmlet.model.stack_rehearsals import Rehearsal
 from swarmlet.runtime.clock import Instant
@@ -55,9 +58,13 @@ def failure(view: StoreView, rehearsal: Rehearsal, now: Instant) -> PlanFailure 
     # As for a job, the default sets no limit to work that takes its time.
     if plan is None or plan.is_default_timeout or not 0 < plan.timeout < now - plan.began_at:
         return None
-    late = awaited(view, rehearsal)
-    if late is None and rehearsal.commands:
-        late = Wait(min(rehearsal.commands), "its verify-command has not ended")
+    late = _unsettled(view, rehearsal)
+    # The real command does not watch for a minute, so its timeout must not pay for that.
+    watching = FIRST_MINUTE if _without_sign(view, rehearsal) else 0
+    if late is None and now - plan.began_at > plan.timeout + watching:
+        late = awaited(view, rehearsal)
+        if late is None and rehearsal.commands:
+            late = Wait(min(rehearsal.commands), "its verify-command has not ended")
     if late is None:
         return None
     message = f"{late.reason}, after {format_duration(plan.timeout)}"
@@ -66,6 +73,16 @@ def failure(view: StoreView, rehearsal: Rehearsal, now: Instant) -> PlanFailure 
 
 def awaited(view: StoreView, rehearsal: Rehearsal) -> Wait | None:
     """A service of the copy of which it is not yet known whether it works."""
+    if wait := _unsettled(view, rehearsal):
+        return wait
+    for service in _without_sign(view, rehearsal):
+        if not outcome_of(view, service).was_proven:
+            reason = "it has no port or health check, so it must run for a minute"
+            return Wait(service.spec.name, reason)
+    return None
+
+
+def _unsettled(view: StoreView, rehearsal: Rehearsal) -> Wait | None:
     for service in _services(view, rehearsal):
         name = service.spec.name
         tasks = view.active_tasks(service.id)
@@ -76,6 +93,20 @@ def awaited(view: StoreView, rehearsal: Rehearsal) -> Wait | None:
         if not service.spec.is_job and any(incident.streak for incident in incidents):
             return Wait(name, "it has crashed, and must stay up for a minute")
     return None
+
+
+def _without_sign(view: StoreView, rehearsal: Rehearsal) -> list[Service]:
+    """The services of the copy that count as serving only because they have started.
+
+    One may be a new migration, or a worker that has yet to come to the rows that make it fail.
+    """
+    return [
+        service
+        for service in _services(view, rehearsal)
+        if not has_health_check(service.spec)
+        if not readiness_check(service.spec.task_template.container.labels)
+        if any(task.is_up and not task.status.listens for task in view.active_tasks(service.id))
+    ]
 
 
 def _services(view: StoreView, rehearsal: Rehearsal) -> list[Service]:
