@@ -22,6 +22,7 @@ from swarmlet.cli.service.convergence import fetch_progress
 from swarmlet.cli.stacks import lifecycle, pulled_images, secrets
 from swarmlet.cli.stacks.config import load_stack
 from swarmlet.cli.stacks.data import compose_command
+from swarmlet.cli.stacks.history import warn_of_points
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.removal import Removal, remove
 from swarmlet.client.typed import ask
@@ -244,6 +245,8 @@ def _prepare(app: App, project: ComposeProject, choice: _Choice) -> Removal:
     leaving = [details[name].spec for name in choice.leaving]
     warn_of_loosened_guards(app, leaving, [], when="after this removal, ")
     warn_of_loose_journals(app, leaving)
+    if choice.is_whole and not choice.volumes:
+        warn_of_points(app, stack)
     cleanup = Cleanup(is_whole=choice.is_whole, kept_configs=kept, volumes=tuple(choice.volumes))
     services = [details[name] for name in choice.leaving]
     return Removal(services, cleanup, _needs_in_files(project, choice.leaving))

@@ -9,6 +9,7 @@ from swarmlet.cli.common import ago
 from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.history import HistoryView, author_columns, describe_origin, diff_option
 from swarmlet.cli.common.options import FORMAT, STACK
+from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.table import Column, TableRow
 from swarmlet.cli.errors import UnsupportedCommand
 from swarmlet.cli.stacks.points import describe_point
@@ -49,6 +50,16 @@ def read_history(app: App, stack: str) -> list[HistoryEntry]:
         if not is_unsupported(error):
             raise
         return []
+
+
+def warn_of_points(app: App, stack: str) -> None:
+    """Before a removal that leaves the data. It is a usual answer to a failed deployment."""
+    points = (entry.point for entry in read_history(app, stack))
+    if count := sum(bool(point and point.is_taken and point.volumes) for point in points):
+        app.warn(
+            f"this also removes {count_of(count, 'point')} to return to, "
+            f"so rollback --with-data can no longer undo a deployment of {stack}"
+        )
 
 
 def no_history() -> UnsupportedCommand:

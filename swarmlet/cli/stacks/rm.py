@@ -13,6 +13,7 @@ from swarmlet.cli.common.services import list_stack_services
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.stacks import data, networks, removal, secrets
 from swarmlet.cli.stacks.commands import require_stack_services
+from swarmlet.cli.stacks.history import warn_of_points
 from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.model.api.grants import Changes
 from swarmlet.model.stack_plans import Cleanup
@@ -59,6 +60,8 @@ def rm(app: App, /, stack: tuple[str, ...], timeout: str, **how: Unpack[_RemoveO
         secrets.warn_of_backup_secrets(app, files, stack_services)
         leaving = [service.spec for service in stack_services]
         warn_of_loosened_guards(app, leaving, [], when="after this removal, ")
+        if not how["volumes"]:
+            warn_of_points(app, name)
         app.confirm(question, assume_yes=how["yes"])
         # Only the services say which volumes are the stack's own, and which are external.
         had = data.list_data(app, name) if how["volumes"] else []

@@ -135,7 +135,7 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
         app.note(f"{stack} {'would return' if dry else 'returns'} to version {target}; {limits}")
         return
     outcome = follow(app, stack, plan.id, timeout=limit)
-    _print_returned_data(app, outcome)
+    _print_returned_data(app, stack, outcome)
     if outcome.state in OPEN_STATES:
         app.note(f"{stack} returns to version {target} when its stopped services start; {limits}")
         app.note(f"to start them: {advised_command(app, stack, 'start')}")
@@ -177,11 +177,16 @@ def _request_with_data(
     return ask(app.client, ROLL_BACK, body, name=stack)
 
 
-def _print_returned_data(app: App, outcome: DeploymentReport) -> None:
+def _print_returned_data(app: App, stack: str, outcome: DeploymentReport) -> None:
     for line in outcome.returned_data:
         app.note(line)
     if outcome.returned_data:
-        app.note("to get the replaced data back: swarmlet volume restore VOLUME --from ASIDE")
+        # A service that ran between two restores would leave rows without their uploads.
+        app.note(
+            f"to get the replaced data back: {advised_command(app, stack, 'stop')}; "
+            "for each volume, swarmlet volume restore VOLUME --from ASIDE; "
+            "then deploy the version that has written it"
+        )
 
 
 def _may_change_routes(step: ServiceStep) -> bool:

@@ -1,5 +1,6 @@
 """A deployment that can change data leaves a point, and a rollback can return the data to it."""
 
+import re
 import shutil
 
 import pytest
@@ -231,13 +232,16 @@ def test_it_refuses_while_a_node_runs_an_older_release(site, monkeypatch):
     assert "its node runs an older release" in site.update(WEB="writes:1").err
 
 
-def test_the_replaced_data_can_be_brought_back(site):
+def test_the_advice_brings_the_replaced_data_back_as_of_one_moment(site):
     site.update()
-    replaced = site.writes("shop_rows")
     said = site.run(ROLL_BACK).err
-    aside = said.partition("volume shop_rows-aside-")[2].split()[0]
-    site.run(f"volume restore --yes shop_rows --from shop_rows-aside-{aside}")
-    assert site.writes("shop_rows")[: len(replaced)] == replaced
+    replaced = {volume: site.asides(volume)[0] for volume in VOLUMES}
+    advice = said.partition("to get the replaced data back: ")[2].splitlines()[0]
+    stop, restore, _ = (step.partition("swarmlet ")[2] for step in advice.split("; "))
+    site.run(stop)
+    for aside, volume in re.findall(r"set aside as volume ((\w+)-aside-\S+)", said):
+        site.run(restore.replace("VOLUME", f"--yes {volume}").replace("ASIDE", aside))
+    assert present(site) == replaced
 
 
 def test_a_deployment_that_cannot_change_data_takes_no_point(site):
@@ -262,6 +266,18 @@ def test_a_volume_that_is_slow_to_copy_is_named_and_keeps_its_data(site, monkeyp
     assert "shop_rows keeps its present data" in site.run(ROLL_BACK).err
     assert site.writes("shop_rows")[: len(rows)] == rows
     assert site.asides("shop_uploads")
+
+
+def test_a_small_volume_names_the_large_one_with_which_it_is_copied(make_cluster, monkeypatch):
+    site = Returned(make_cluster())
+    text = site.file.read_text().replace('"uploads:/uploads"', '"uploads:/uploads", "keys:/keys"')
+    site.write(text.replace("rows: {},", "rows: {}, keys: {},"))
+    site.run("compose up --wait")
+    monkeypatch.setattr(point_copies, "FEW_FILES", 5)
+    for number in range(6):
+        (site.engine.folder("shop_uploads") / f"picture{number}").touch()
+    [line] = (line for line in site.update().err.splitlines() if "for shop_keys: " in line)
+    assert "together with shop_uploads" in line
 
 
 def test_a_file_can_ask_for_a_slow_copy(make_cluster, monkeypatch):
@@ -331,9 +347,11 @@ def test_a_point_goes_when_its_time_is_up(site, monkeypatch):
     site.cluster.until(lambda: not (site.points() or site.point_folders()), 200)
 
 
-def test_a_point_goes_with_its_stack(site):
+@pytest.mark.parametrize("removal", ["compose down", "stack rm --yes shop"])
+def test_a_point_goes_with_its_stack(site, removal):
     site.update()
-    site.run("compose down")
+    assert "to return to" not in site.run("compose down web").err
+    assert "also removes 1 point to return to" in site.run(removal).err
     site.cluster.until(lambda: not (site.points() or site.point_folders()))
 
 

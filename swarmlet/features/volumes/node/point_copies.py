@@ -36,6 +36,7 @@ from swarmlet.features.volumes.node.rehearsal_copies import Reading
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.pressure import Supply
 from swarmlet.model.return_points import RETURN_POINT
+from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.databases import volume_of
 from swarmlet.model.volumes.requests import SNAPSHOTS
 from swarmlet.runtime import clock
@@ -150,7 +151,7 @@ class PointCopies:
             size = await files.in_own_thread(partial(_size_of_few, folders))
             names = [name for each in (*chosen, group) for name in each.names]
             if size is None or (total + size > SMALL and not await quiescer.can_clone(names)):
-                missing |= dict.fromkeys(group.names, f"its copy would take too long; {_ASK}")
+                missing |= {name: _too_slow(name, group) for name in group.names}
                 continue
             # The return needs the room once more, and the services go on writing.
             needed = asked_for + 3 * (total + size) + 2 * files.RESERVE
@@ -194,6 +195,12 @@ class PointCopies:
             self._meetings.pop(folder).scope.cancel()
         async with self._storing:
             await self._storage.remove_point(point)
+
+
+def _too_slow(name: str, group: PointGroup) -> str:
+    others = ", ".join(each for each in group.names if each != name and not is_anchor(each))
+    together = f", together with {others}," if others else ""
+    return f"its copy{together} would take too long; {_ASK}"
 
 
 def _size_of_few(folders: Sequence[Path]) -> int | None:
