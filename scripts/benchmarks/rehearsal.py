@@ -6,7 +6,8 @@ import shutil
 import subprocess
 import tempfile
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Generator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 from unittest import mock
@@ -33,21 +34,28 @@ _START: Final = (
 )
 
 
-def measure(trials: int, rows: int = ROWS) -> list[Figure]:
-    """Time a release with a migration and a web server, on a PostgreSQL with so many rows."""
+@contextmanager
+def node_with_postgres(name: str) -> Generator[tuple[Cluster, Path]]:
+    """Yield a playground of one node with the image, and a folder on the disk of its volumes."""
     if not postgres.HOME.exists():
         raise SwarmletError("needs: apt-get install postgresql-15")
     with (
         tempfile.TemporaryDirectory(dir="/var/tmp") as folder,
         mock.patch.dict(os.environ, {DATA_VARIABLE: folder}),
     ):
-        playground = Playground.create(f"rehearse-{os.getpid()}", managers=1, workers=0)
+        playground = Playground.create(f"{name}-{os.getpid()}", managers=1, workers=0)
         try:
-            rehearsals, copies, deployments = _measure(
-                Cluster(playground), Path(folder), trials, rows
-            )
+            hosts = Cluster(playground)
+            postgres.import_image(hosts, Path(folder))
+            yield hosts, Path(folder)
         finally:
             playground.down()
+
+
+def measure(trials: int, rows: int = ROWS) -> list[Figure]:
+    """Time a release with a migration and a web server, on a PostgreSQL with so many rows."""
+    with node_with_postgres("rehearse") as (hosts, folder):
+        rehearsals, copies, deployments = _measure(hosts, folder, trials, rows)
     by_hand = tuple(copy + deploy for copy, deploy in zip(copies, deployments, strict=True))
     return [
         Figure(f"rehearsal with {rows // 512} MiB of rows", "s", rehearsals),
@@ -91,7 +99,6 @@ def _measure(hosts: Cluster, folder: Path, trials: int, rows: int) -> list[tuple
     def compose(*words: str) -> None:
         hosts.swarmlet("m1", "compose", "-f", str(file), *words)
 
-    postgres.import_image(hosts, folder)
     file.write_text(project(0))
     compose("up", "--wait")
     [container] = hosts.containers("shop_db")

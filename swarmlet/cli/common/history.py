@@ -41,8 +41,8 @@ class HistoryView(NamedTuple, Generic[Entry]):
     #: Ends the advice for an unknown version, after the command.
     hint: str
 
-    def show(self, app: App, name: str | None, diff: str | None) -> tuple[str, int]:
-        """Print the history of a service or stack; return its name and the number of entries."""
+    def show(self, app: App, name: str | None, diff: str | None) -> tuple[str, list[Entry]]:
+        """Print the history of a service or stack; return its name and the printed entries."""
         command = f"swarmlet {self.noun} history"
         if name is None and diff not in (None, _ALL):
             name = diff  # in "--diff web", click takes the name for a version
@@ -66,7 +66,7 @@ class HistoryView(NamedTuple, Generic[Entry]):
         else:
             for _, entry in entries:
                 self.print_details(app, entry)
-        return name, len(entries)
+        return name, [entry for _, entry in entries]
 
 
 def author_columns(app: App, author: AuthorReport | None) -> dict[str, str]:

@@ -91,11 +91,11 @@ def show_history(app: App, stack: str | None, diff: str | None) -> None:
     view = HistoryView(
         "stack", COLUMNS, HistoryEntry, _fetch, _row, _print_details, "lists the versions"
     )
-    stack, count = view.show(app, stack, diff)
-    if not count:
+    stack, entries = view.show(app, stack, diff)
+    if not entries:
         app.note(f"the history of {stack} begins with its next deployment")
     elif diff is None and app.style != "json":
-        for entry in read_history(app, stack):
+        for entry in entries:
             if entry.point and entry.point.is_taken:
                 subject = f"point from before version {entry.version}"
                 for line in describe_point(entry.point, subject):

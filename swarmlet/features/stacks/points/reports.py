@@ -1,5 +1,7 @@
 """Describes points in replies, and admits the data's part of a rollback."""
 
+from collections.abc import Iterable, Mapping
+
 from swarmlet.api.access import policy
 from swarmlet.api.access.permissions import require_permission
 from swarmlet.api.handler import ApiCall
@@ -18,13 +20,17 @@ from swarmlet.state.store import StoreView
 
 
 def describe(point: ReturnPoint) -> PointReport:
+    return _report(point, (each.name for each in point.volumes), point.missing)
+
+
+def _report(point: ReturnPoint, volumes: Iterable[str], missing: Mapping[str, str]) -> PointReport:
     return PointReport(
         id=point.id,
         at=point.at,
         until=point.until,
         is_taken=point.state is PointState.READY,
-        volumes=tuple(sorted(each.name for each in point.volumes if not is_anchor(each.name))),
-        missing={name: why for name, why in point.missing.items() if not is_anchor(name)},
+        volumes=tuple(sorted(name for name in volumes if not is_anchor(name))),
+        missing={name: why for name, why in missing.items() if not is_anchor(name)},
     )
 
 
@@ -58,12 +64,5 @@ def admit_return(call: ApiCall, target: int) -> tuple[DataReturn, PointReport]:
         scope = StackScope(view, stack)
         denials = (denial for op in restores.operations for denial in operation_denials(scope, op))
         policy.refuse(call, f"return the data of stack {stack}", dict.fromkeys(denials))
-    report = PointReport(
-        id=point.id,
-        at=point.at,
-        until=point.until,
-        is_taken=True,
-        volumes=tuple(name for name in restores.names if not is_anchor(name)),
-        missing={name: why for name, why in restores.staying.items() if not is_anchor(name)},
-    )
+    report = _report(point, restores.names, restores.staying)
     return DataReturn(point=point.id, volumes=restores.names), report
