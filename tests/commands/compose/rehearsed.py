@@ -16,7 +16,7 @@ services:
     image: "writes:1"
     restart: always
     volumes: ["data:/data"]
-    expose: ["5432"]
+    expose: ["80"]
     #VERIFY
   migrate:
     <<: *app

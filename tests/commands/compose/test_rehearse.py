@@ -210,7 +210,7 @@ class TestAfterThePlan:
         site.rehearse(FIX="completes:1")
 
     def test_only_a_service_without_a_port_or_a_check_must_run_for_its_first_minute(self, site):
-        text = FILE.replace('expose: ["5432"]', "")
+        text = FILE.replace('expose: ["80"]', "")
         site.write(text.replace("#VERIFY", "deploy: {x-swarmlet: {backup: {verify-command: x}}}"))
         said = site.rehearse("--wait-timeout=30").err
         assert "waiting for shop_db: it has no port or health check" in said
