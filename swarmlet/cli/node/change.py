@@ -191,7 +191,7 @@ def drain(app: App, node: tuple[str, ...], timeout: str, *, wait: bool) -> None:
 
     def drain_node(name: str) -> None:
         _warn_of_drain(app, name, waits=wait)
-        replicas = moved.serving_on(app, get_node(app, name).id) if wait else set()
+        replicas = moved.leaving(app, get_node(app, name).id) if wait else set()
         start = app.monotonic()
         set_spec(app, name, "Availability", "drain")
         if wait:
@@ -311,6 +311,13 @@ def _wait_empty(app: App, name: str, node_id: str, limit: float | None, *, patie
     start = last_hope = app.monotonic()
     before = 0
     for drain in polling.poll(app, lambda: _read_drain(app, node_id)):
+        if drain.node.spec.availability != "drain":
+            # Its tasks would stay for ever; and if it has none, it may get some at any moment.
+            raise DidNotConverge(
+                f"{name} is no longer drained: "
+                f"its availability has been set to {drain.node.spec.availability} meanwhile",
+                advice="ask whoever has changed it, and repeat the command",
+            )
         moving = [volume.message for volume in drain.volumes]
         for line in (*moving, *drain.budget_waits):
             if line not in volume_lines and line not in budget_lines:

@@ -19,6 +19,9 @@ _NO_NODE: Final = 5.0
 
 _FAILED: Final = ("failed", "rejected")
 
+#: The states of a task whose start is over, well or not.
+_STARTED: Final = ("running", *ENDED)
+
 #: Without ``--timeout``, the seconds that the replicas have to pull their images and to start.
 _PATIENCE: Final = 600.0
 
@@ -28,12 +31,31 @@ class MovedReplica(NamedTuple):
     slot: int
 
 
-def serving_on(app: App, node_id: str) -> set[MovedReplica]:
-    """The replicas that serve on a node. One that does not would not serve elsewhere either."""
+def leaving(app: App, node_id: str) -> set[MovedReplica]:
+    """The replicas that serve on a node, or were stopped there and have not run since.
+
+    Without the latter, a drain that is repeated after an interruption would not wait for them. Any
+    other replica that does not serve would not serve elsewhere either.
+    """
     tasks = fetch_tasks(app, encode_filters(node=[node_id]))
     # The task of a global service has no successor, and that of a job never serves.
-    movable = (task for task in tasks if task.slot and task.job_iteration is None)
-    return {MovedReplica(task.service_id, task.slot) for task in movable if _serves(task)}
+    movable = [task for task in tasks if task.slot and task.job_iteration is None]
+    replicas = {_replica_of(task) for task in movable if _serves(task)}
+    stopped = {_replica_of(task) for task in movable if _was_stopped(task)}
+    for replica, attempts in _attempts_of(app, stopped - replicas).items():
+        started = (task for task in attempts if task.node_id and task.status.state in _STARTED)
+        last = max(started, key=lambda task: task.created_at, default=None)
+        if last and last.node_id == node_id and _was_stopped(last):
+            replicas.add(replica)
+    return replicas
+
+
+def _replica_of(task: ApiTask) -> MovedReplica:
+    return MovedReplica(task.service_id, task.slot)
+
+
+def _was_stopped(task: ApiTask) -> bool:
+    return task.desired_state == "shutdown" and task.status.state in {"running", "shutdown"}
 
 
 def _serves(task: ApiTask) -> bool:
@@ -75,16 +97,25 @@ def wait_until_serving(
 
 def _not_serving(app: App, replicas: set[MovedReplica]) -> list[ApiTask]:
     """The newest task of each replica that does not serve, unless it was stopped or is done."""
-    # A filter would fail for a service that has been removed meanwhile.
-    existing = {service.id for service in list_objects(app.client, SERVICES)}
-    ids = sorted(existing & {replica.service_id for replica in replicas})
-    attempts: dict[MovedReplica, list[ApiTask]] = {}
-    for task in fetch_tasks(app, encode_filters(service=ids)) if ids else ():
-        attempts.setdefault(MovedReplica(task.service_id, task.slot), []).append(task)
+    attempts = _attempts_of(app, replicas)
     missing = []
-    for replica in sorted(replicas & attempts.keys()):
+    for replica in sorted(attempts):
         newest = max(attempts[replica], key=lambda task: task.created_at)
         is_wanted = newest.desired_state not in ENDED or newest.status.state in _FAILED
         if is_wanted and not any(map(_serves, attempts[replica])):
             missing.append(newest)
     return missing
+
+
+def _attempts_of(app: App, replicas: set[MovedReplica]) -> dict[MovedReplica, list[ApiTask]]:
+    """The tasks of those replicas that still have any."""
+    if not replicas:
+        return {}
+    # A filter would fail for a service that has been removed meanwhile.
+    existing = {service.id for service in list_objects(app.client, SERVICES)}
+    ids = sorted(existing & {replica.service_id for replica in replicas})
+    attempts: dict[MovedReplica, list[ApiTask]] = {}
+    for task in fetch_tasks(app, encode_filters(service=ids)) if ids else ():
+        if _replica_of(task) in replicas:
+            attempts.setdefault(_replica_of(task), []).append(task)
+    return attempts

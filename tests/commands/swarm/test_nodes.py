@@ -3,6 +3,7 @@
 import pytest
 import trio
 from swarmlet.cli.common import polling
+from swarmlet.cli.node import change as node_change
 from swarmlet.manager.role_changes import RoleChanger
 from swarmlet.model.specs import Role
 
@@ -179,6 +180,33 @@ def test_a_drain_waits_until_what_it_has_moved_serves(cli, cluster, options):
     assert "waiting until db.1 serves again" in result.err
 
 
+def test_a_repeated_drain_waits_for_what_the_first_one_has_moved(cli, cluster):
+    cluster.ok("node", "update", "--availability=pause", "n1")
+    check = ("--health-cmd=check", "--health-interval=1s", "--health-start-period=90s")
+    cluster.ok("service", "create", "--name=db", *check, "slow:1")
+    cluster.ok("node", "activate", "n1")
+    cluster.ok("node", "drain", "n2")
+    cluster.sleep(20)
+    assert cli("node", "drain", "--wait", "n2").status == 0
+    assert any(task.serves for task in cluster.world.view.tasks())
+    cluster.ok("service", "update", "--detach", "--force", "db")  # it no longer comes from n2
+    cluster.sleep(20)
+    assert "waiting" not in cli("node", "drain", "--wait", "n2").err
+
+
+def test_a_drain_ends_if_somebody_activates_the_node_meanwhile(cli, cluster, monkeypatch):
+    wait_until_drained = node_change.wait_until_drained
+
+    def activate_first(app, name, limit):
+        node_change.set_spec(app, name, "Availability", "active")
+        wait_until_drained(app, name, limit)
+
+    monkeypatch.setattr(node_change, "wait_until_drained", activate_first)
+    result = cli("node", "drain", "--wait", "n2")
+    assert (result.status, result.out) == (9, "")
+    assert "n2 is no longer drained" in result.err
+
+
 def test_a_drain_only_warns_of_a_replica_that_no_other_node_can_run(cli, cluster):
     cluster.ok("service", "create", "--name=db", "--constraint=node.hostname==n2", "serves:1")
     result = cli("node", "drain", "--wait", "n2")
@@ -210,6 +238,7 @@ def test_drain_succeeds_when_the_node_has_left(cli, cluster, is_older):
     if is_older:
         status = {"State": "down", "Message": "the node shut down"}
         node = cluster.get("/nodes/n2") | {"Status": status}
+        node["Spec"]["Availability"] = "drain"
         cluster.script(f"GET /nodes/{node['ID']}", (200, node))
     result = cli("node", "drain", "--wait", "n2")
     assert result[:2] == (0, "Node n2 is empty.\n")

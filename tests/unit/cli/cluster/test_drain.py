@@ -6,6 +6,7 @@ from tests.fakes.api_server import FakeApi
 
 def _node_routes(api: FakeApi, name: str) -> str:
     node = swarm.node(name)
+    node = node | {"Spec": node["Spec"] | {"Availability": "drain"}}  # as it is after the update
     api.on(f"GET /nodes/{name}", node)
     api.on(f"GET /nodes/{node['ID']}", node)
     api.on(f"POST /nodes/{node['ID']}/update", None)
