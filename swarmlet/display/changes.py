@@ -68,6 +68,11 @@ def by_file(differences: Iterable[FieldDiff], names: Mapping[str, str]) -> Itera
             yield FieldDiff(name, before.get(name), after.get(name))
 
 
+def names_only(differences: Iterable[FieldDiff]) -> list[FieldDiff]:
+    """The differences without their values, of which any may quote the cluster's ``.env``."""
+    return [FieldDiff(field.path, None, None) for field in by_file(differences, {})]
+
+
 def changed_targets(differences: Iterable[FieldDiff]) -> set[str]:
     """The targets of the mounts that are added, removed or changed."""
     return {

@@ -16,8 +16,8 @@ from swarmlet.cli.stacks.points import describe_point
 from swarmlet.client.api import RemoteError, if_route_is_unknown, is_unsupported
 from swarmlet.client.typed import ask_for_json, decode, find
 from swarmlet.display.changes import (
-    by_file,
     deployment_result,
+    names_only,
     rollback_note,
     summarize_deployment,
     summarize_service_change,
@@ -115,7 +115,7 @@ def _fetch(app: App, stack: str) -> list[Json]:
 def _hide_values(entry: Json) -> None:
     """Leave only the names of the changed fields. A pipeline's log has many readers."""
     for change in entry.get("Changes") or ():
-        fields = by_file(decode(change.get("Differences") or (), list[FieldDiff]), {})
+        fields = names_only(decode(change.get("Differences") or (), list[FieldDiff]))
         change["Differences"] = [{"Path": f.path, "Before": None, "After": None} for f in fields]
 
 

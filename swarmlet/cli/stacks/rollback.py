@@ -15,11 +15,13 @@ from swarmlet.cli.errors import DidNotConverge, NoSuchObject, UnsupportedCommand
 from swarmlet.cli.https.route import print_urls
 from swarmlet.cli.stacks import withdrawn
 from swarmlet.cli.stacks.failed_log import print_failed_log
-from swarmlet.cli.stacks.history import no_history
+from swarmlet.cli.stacks.history import no_history, read_history
 from swarmlet.cli.stacks.points import describe_loss
+from swarmlet.cli.stacks.stored_dotenv import stored_variables
+from swarmlet.cli.stacks.turn import read_turns
 from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import ask, find
-from swarmlet.display.changes import OPEN_STATES, summarize_fields
+from swarmlet.display.changes import OPEN_STATES, names_only, summarize_fields
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.stacks import (
     ROLL_BACK,
@@ -35,7 +37,9 @@ from swarmlet.model.api.stacks import (
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.https.routes import PREFIX as ROUTE_PREFIX
 from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.model.origins import has_read_stored_dotenv
 from swarmlet.runtime.clock import format_time
+from swarmlet.runtime.private_values import without_values
 
 LIMITS: Final = "data and finished jobs are not rolled back"
 
@@ -107,14 +111,16 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
     dry = how["dry_run"] or how["diff"]
     # Before the question: a journal is neither in the point nor in the data that is set aside.
     warn_of_journals_of_stack(app, stack)
+    # A pipeline's log has more readers than the cluster's .env.
+    app.private_variables = stored_variables(stack, read_turns(app, stack))
+    hides_values = has_read_stored_dotenv(entry.origin for entry in read_history(app, stack))
     with if_route_is_unknown(no_history()):
         if how["with_data"]:
             plan = _request_with_data(app, stack, to, dry=dry, assume_yes=how["yes"])
         else:
             plan = request(app, stack, to, dry_run=dry)
     target = plan.returns_to
-    for warning in plan.warnings:
-        app.warn(warning)
+    _print_warnings(app, plan)
     _warn_of_other_meaning(app, stack, plan)
     _warn_of_replaced_secrets(app, stack, plan)
     limits = describe_jobs(plan) or LIMITS
@@ -126,7 +132,7 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
         app.note(f"{stack}: its services are as in version {target} already; {limits}")
         app.note(f"for other versions: {advised_command(app, stack, 'history')}")
         return
-    _print_steps(app, plan, dry=dry, fields=how["diff"])
+    _print_steps(app, plan, dry=dry, fields=how["diff"], hides_values=hides_values)
     if plan.obstacles:
         raise FailedPrecondition(
             f"stack {stack} cannot return to version {target}: {'; '.join(plan.obstacles)}"
@@ -189,6 +195,17 @@ def _print_returned_data(app: App, stack: str, outcome: DeploymentReport) -> Non
         )
 
 
+def _print_warnings(app: App, plan: RollbackPlan) -> None:
+    """Print the manager's warnings, whose images and volumes may be named by stored variables."""
+    # A value that a service's name shows is no secret, and to replace it would garble that name.
+    public = " ".join(step.service for step in plan.steps).lower()
+    private = {
+        name: value for name, value in app.private_variables.items() if value.lower() not in public
+    }
+    for warning in plan.warnings:
+        app.warn(without_values(warning, private))
+
+
 def _may_change_routes(step: ServiceStep) -> bool:
     paths = (field.path for field in step.differences)
     return step.action == Action.CREATE or any(ROUTE_PREFIX in path for path in paths)
@@ -245,12 +262,14 @@ def _effect_of(step: ServiceStep) -> str:
     return _ACTIONS.get(step.action, "")
 
 
-def _print_steps(app: App, plan: RollbackPlan, *, dry: bool, fields: bool) -> None:
+def _print_steps(
+    app: App, plan: RollbackPlan, *, dry: bool, fields: bool, hides_values: bool
+) -> None:
     for step in plan.steps:
         effect = _effect_of(step)
         if not effect:
             continue
-        differences = step.differences
+        differences = names_only(step.differences) if hides_values else step.differences
         if summary := summarize_fields(differences):
             effect += f": {summary}"
         if dry:

@@ -15,6 +15,16 @@ from swarmlet.stack.problems import Diagnostics, StackError
 from swarmlet.stack.variables import DOTENV, parse_dotenv, stored_text
 
 
+def stored_variables(stack: str, turns: StackTurns | None) -> dict[str, str]:
+    """The variables of the ``.env`` that the cluster keeps for a stack, if it does."""
+    if turns is not None and turns.dotenv is not None:
+        with suppress(StackError):  # the reader of the project reports that
+            source, text = stored_text(dotenv_config(stack), turns.dotenv)
+            lines = parse_dotenv(source, text, os.environ, Diagnostics(), defaults={})
+            return {line.name: line.value or "" for line in lines}
+    return {}
+
+
 def dotenv_locator(app: App, stack: str, turns: StackTurns | None, *folders: str) -> Locator:
     """A function that redirects a project's ``.env`` to a temporary copy of the cluster's.
 
@@ -22,10 +32,7 @@ def dotenv_locator(app: App, stack: str, turns: StackTurns | None, *folders: str
     """
     if turns is None or turns.dotenv is None:
         return str
-    with suppress(StackError):  # the reader of the project reports that
-        source, text = stored_text(dotenv_config(stack), turns.dotenv)
-        lines = parse_dotenv(source, text, os.environ, Diagnostics(), defaults={})
-        app.private_variables = {line.name: line.value or "" for line in lines}
+    app.private_variables = stored_variables(stack, turns)
     private = click.get_current_context().with_resource(tempfile.TemporaryDirectory())
     copy = Path(private, dotenv_config(stack))  # messages call it by this name
     copy.write_bytes(turns.dotenv)

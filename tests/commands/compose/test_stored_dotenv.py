@@ -130,6 +130,21 @@ def test_the_log_of_a_failed_rehearsal_names_the_variable_too(shop, compose):
     assert "| no answer from pg://u:${DB_PASSWORD}@db" in compose("up --rehearse", 9).err
 
 
+@pytest.mark.parametrize("line", ["rollback --diff", "rollback"])
+def test_a_rollback_shows_no_values_either(shop, compose, line):
+    service = "{image: '${IMAGE}', environment: [A=$KEY], volumes: ['v:/v']}"
+    for key, image in (("hunter1", "app:latest"), ("hunter2", "db:17")):
+        shop.cluster.run("config", "rm", CONFIG)
+        store(shop, f"KEY={key}\nIMAGE={image}\nVOLUME={image[:2]}-rows\n".encode())
+        shop.write(f"services: {{web: {service}}}\nvolumes: {{v: {{name: $VOLUME}}}}")
+        compose("up --wait")
+    result = compose(line)
+    said = result.out + result.err
+    assert "rolled back: Env, Image, Mounts" in said
+    assert "changes from volume ${VOLUME}" in said
+    assert not [value for value in ("hunter", "db:17") if value in said]
+
+
 def test_the_history_names_a_changed_file_and_the_stored_file_once(shop, compose):
     store(shop, b"KEY=hunter2\n")
     shop.write("services: {web: {image: '${IMAGE}', env_file: .env, volumes: ['./conf:/conf:ro']}}")
