@@ -24,6 +24,7 @@ from swarmlet.model.cron import NEVER
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.quantities import format_age
 from swarmlet.model.volumes import labels
+from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.labels import is_archive
 from swarmlet.model.volumes.records import (
     CLUSTER_KEY,
@@ -518,8 +519,9 @@ def _promotion_message(
             Kind.RESTORE: f"restored on node {target} {data}",
         }[op.kind]
     ]
-    if op.kind is Kind.RESTORE and len(op.names) > 1:
-        parts.append(f"volumes {' and '.join(op.names)} came back together")
+    with_data = [name for name in op.names if not is_anchor(name)]
+    if op.kind is Kind.RESTORE and len(with_data) > 1:
+        parts.append(f"volumes {' and '.join(with_data)} came back together")
     if op.has_all_commits and (others := lacking_volumes(group, op)):
         parts.append(f"volume {' + '.join(others)} has the files of {format_time(op.data_at)}")
     if missing := ", ".join(name for name in group.names if name not in op.names):

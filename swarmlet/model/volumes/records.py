@@ -428,7 +428,9 @@ class VolumeGroup(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
 
     @property
     def title(self) -> str:
-        return f"volume {' + '.join(self.names)}"
+        # With an anchor's name, a message would seem to be about the node's folder too.
+        with_data = [name for name in self.names if not is_anchor(name)]
+        return f"volume {' + '.join(with_data or self.names)}"
 
     @property
     def anchor(self) -> str:

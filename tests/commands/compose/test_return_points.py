@@ -367,3 +367,14 @@ def test_a_failed_migration_leaves_the_version_before_it_as_the_one_to_return_to
     assert [entry["State"] for entry in shop.history()] == ["failed", "succeeded", "succeeded"]
     assert "back at version 2" in shop.run(ROLL_BACK).err
     assert shop.images()["web"] == NEW["WEB"]
+
+
+def test_no_message_names_the_volume_that_stands_for_a_folder_of_the_node(make_cluster):
+    """It would sound as if the folder were copied, and had come back."""
+    site = Returned(make_cluster())
+    site.write(site.file.read_text().replace('"rows:/data"', '"rows:/data", "/srv/files:/files"'))
+    site.run("compose up --wait")
+    site.update()
+    assert site.cluster.world.view.volumes.get("shop_rows").anchor
+    assert ".anchor" not in site.run(ROLL_BACK).err
+    assert ".anchor" not in site.run("compose up --rehearse").err

@@ -34,6 +34,7 @@ from swarmlet.model.paths import name_some
 from swarmlet.model.specs import decode_spec
 from swarmlet.model.stack_plans import Plan, PlanKind
 from swarmlet.model.stack_rehearsals import Rehearsal, RehearsalPhase, copy_name
+from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import PutRehearsal
@@ -172,6 +173,7 @@ def _report(call: ApiCall, rehearsal: Rehearsal) -> RehearsalReport:
     is_decided = rehearsal.phase is RehearsalPhase.DECIDED
     is_verifying = rehearsal.phase is RehearsalPhase.VERIFYING
     wait = unfinished.awaited(view, rehearsal) if is_verifying else None
+    copied = (name for source in rehearsal.sources for name in source.names)
     return RehearsalReport(
         id=rehearsal.id,
         copy=rehearsal.copy,
@@ -179,7 +181,7 @@ def _report(call: ApiCall, rehearsal: Rehearsal) -> RehearsalReport:
         phase=rehearsal.phase,
         has_outcome=rehearsal.has_outcome,
         keeps=rehearsal.keeps,
-        volumes=tuple(name for source in rehearsal.sources for name in source.names),
+        volumes=tuple(name for name in copied if not is_anchor(name)),
         copying_took=rehearsal.copying_took,
         left_out=rehearsal.left_out,
         run_first=rehearsal.run_first,
