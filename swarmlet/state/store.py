@@ -50,7 +50,6 @@ from swarmlet.model.specs import Labels, PortConfig, Role
 from swarmlet.model.stack_plans import Plan
 from swarmlet.model.stack_rehearsals import Rehearsal
 from swarmlet.model.stack_standing import StackStanding
-from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.model.volumes.service_mounts import RemovedService
@@ -60,6 +59,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, tables
 from swarmlet.state.commands import Command, Outcome
 from swarmlet.state.ipam import AddressPool, PoolSnapshot
+from swarmlet.state.stacks.histories import HistoryTable
 from swarmlet.state.tables import (
     ImageTable,
     KeyedTable,
@@ -156,8 +156,7 @@ class StoreView:
         self.schedules = KeyedTable(ScheduleStatus, since=formats.V0_2, watched=False)
         self.volumes = VolumeTable(since=formats.V0_2)
         self._epochs = SequenceTable(Epoch, since=formats.V0_3)
-        #: The deployments of each stack, the oldest first.
-        self.deployments = KeyedTable(tuple[Deployment, ...], since=formats.V0_3)
+        self.deployments = HistoryTable(since=formats.V0_3)
         #: What the deployers of each stack may use beyond the default policy.
         self.grants = KeyedTable(StackGrants, since=formats.V0_3, watched=False)
         self.routes = RouteTable(since=formats.V0_3)

@@ -15,9 +15,7 @@ from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
 from swarmlet.model.outcomes import VersionOutcome
 from swarmlet.model.specs import decode_spec, is_same_program
-from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import Instant
-from swarmlet.state.stacks.deployments import changes_after, deployment_of
 from swarmlet.state.store import StoreView
 
 
@@ -28,7 +26,7 @@ def with_beginning(view: StoreView, service: Service, outcome: VersionOutcome) -
     crashes = (each.last for each in outcome.incidents if each.streak)
     times = [crash.ended_at for crash in crashes if not crash.is_excused]
     times += (task.unready_since for task in view.active_tasks(service.id) if task.running_at)
-    own = deployment_of(view, service) if any(times) else None
+    own = view.deployments.of_service(service) if any(times) else None
     if own is None or own.state.is_open:
         return outcome
     # What came before its deployment's success was part of its start.
@@ -59,25 +57,23 @@ def for_update(view: StoreView, service: Service, outcome: VersionOutcome) -> in
 def _culprit(
     view: StoreView, service: Service, outcome: VersionOutcome, *, is_excused: bool
 ) -> int:
-    own = deployment_of(view, service)
+    own = view.deployments.of_service(service)
     if own is None or outcome.was_proven:
         return 0
     began_at = outcome.troubled_since or inf
-    suspects = (
-        each for each in _changes_in_effect(view, service, own) if each.began_at <= began_at
-    )
-    if later := max((each.number for each in suspects), default=0):
+    if later := max(_suspects(view, service, own.number, until=began_at), default=0):
         # A service that it has replaced may yet come up, and end the crashes.
         return 0 if siblings.is_one_away(view, service) else later
     return 0 if is_excused else own.number
 
 
-def _changes_in_effect(view: StoreView, service: Service, own: Deployment) -> Iterator[Deployment]:
-    """The later versions that have changed another service, unless it is as it was again."""
+def _suspects(view: StoreView, service: Service, own: int, until: float) -> Iterator[int]:
+    """The later versions up to a time that have changed another service, and still do."""
     beside_own: dict[str, bytes] = {}
-    for version, name, change in changes_after(view, service, own):
+    for version, name, change in view.deployments.changes_beside(service, after=own):
         earlier = decode_spec(beside_own.setdefault(name, change.before))
         other = view.service_by_name(name)
         # A new service takes nothing away, and a restart only for a moment.
-        if earlier and not (other and is_same_program(earlier.template, other.spec.template)):
-            yield version
+        is_undone = earlier and other and is_same_program(earlier.template, other.spec.template)
+        if earlier and not is_undone and version.began_at <= until:
+            yield version.number

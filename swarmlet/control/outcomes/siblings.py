@@ -14,10 +14,8 @@ from swarmlet.model.dependencies import dependencies_in
 from swarmlet.model.objects import NodeState, Service, Task, TaskCause, TaskState
 from swarmlet.model.serving import readiness_check
 from swarmlet.model.specs import stack_of
-from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.sidecars import main_of
-from swarmlet.state.stacks.deployments import changes_after, deployment_of
 from swarmlet.state.stopping import is_stopped
 from swarmlet.state.store import StoreView
 
@@ -117,16 +115,17 @@ class Absence(NamedTuple):
 
 def absences(view: StoreView, service: Service) -> list[Absence]:
     """The times at which the stack has lacked another service since this one's deployment."""
-    own = deployment_of(view, service)
+    own = view.deployments.of_service(service)
     if own is None:
         return []
-    removals = (later for later, _, change in changes_after(view, service, own) if not change.after)
-    return [*_absences_after(view, service, own), *(Absence(each.began_at) for each in removals)]
+    changes = view.deployments.changes_beside(service, after=own.number)
+    removals = (Absence(later.began_at) for later, _, change in changes if not change.after)
+    return [*_absences_after(view, service, own.written_at), *removals]
 
 
-def _absences_after(view: StoreView, service: Service, own: Deployment) -> Iterator[Absence]:
+def _absences_after(view: StoreView, service: Service, since: Instant) -> Iterator[Absence]:
     found = (each for other in _siblings(view, service) for each in _absences_of(view, other))
-    return (absence for absence in found if absence.began_at > own.written_at)
+    return (absence for absence in found if absence.began_at > since)
 
 
 def starts_beside(view: StoreView, service: Service) -> Iterator[Absence]:
@@ -157,8 +156,8 @@ def _replaces_need(view: StoreView, service: Service, other: Service) -> bool:
     is_needed = any(n.service == other.spec.name for n in dependencies_in(service.spec.labels))
     if not is_needed or other.update_status is None:
         return False
-    own = deployment_of(view, service)
-    return own is not None and own is deployment_of(view, other)
+    own = view.deployments.of_service(service)
+    return own is not None and own is view.deployments.of_service(other)
 
 
 def may_have_caused(view: StoreView, service: Service, crashed: Task) -> bool:
@@ -168,8 +167,8 @@ def may_have_caused(view: StoreView, service: Service, crashed: Task) -> bool:
 
 def is_one_away(view: StoreView, service: Service) -> bool:
     """Whether a service that the stack has lacked since this one's deployment is still not back."""
-    own = deployment_of(view, service)
-    found = _absences_after(view, service, own) if own else ()
+    own = view.deployments.of_service(service)
+    found = _absences_after(view, service, own.written_at) if own else ()
     return any(absence.ends_at is None for absence in found)
 
 

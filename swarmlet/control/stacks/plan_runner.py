@@ -63,7 +63,7 @@ class PlanRunner:
         terms = waiting.Terms(
             stack, self._judge.services(), plan.timeout, self._judge.is_atomic, step=len(plan.taken)
         )
-        self._waiting = waiting.Wait(view, terms, timers, now)
+        self._waiting = waiting.ServiceWait(view, terms, timers, now)
 
     def decide(self, new_id: Callable[[], str], pulled: pulls.PullResults) -> AnyCommand | None:
         if ending := self._reason_to_end():

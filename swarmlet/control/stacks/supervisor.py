@@ -156,7 +156,7 @@ class _OpenVersion:
         self._services = [*filter(None, map(view.service_by_name, version.services))]
         holds_stack = (version.atomic or version.is_rollback) and self._plan is None
         terms = waiting.Terms(stack, self._services, version.timeout, version.atomic, holds_stack)
-        self._waiting = waiting.Wait(view, terms, timers, now)
+        self._waiting = waiting.ServiceWait(view, terms, timers, now)
 
     def decide(self) -> list[AnyCommand]:
         version = self._version

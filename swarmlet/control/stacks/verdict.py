@@ -18,7 +18,6 @@ from swarmlet.state.outcomes import is_known_to_serve
 from swarmlet.state.stacks.deployments import (
     changed_since,
     is_same_version,
-    last_to_replace_tasks,
     stack_services,
 )
 from swarmlet.state.store import StoreView
@@ -125,7 +124,7 @@ def late_failure(view: StoreView, service: Service) -> tuple[int, Verdict] | Non
     if not trial.applies_to(service.spec):
         return None
     if updater.is_automatic_rollback(service):
-        version = last_to_replace_tasks(view, service)
+        version = view.deployments.last_to_replace_tasks(service)
         undone = _undone(view, service, version.changes[name]) if version else None
         return (version.number, undone.of(name)) if version and undone else None
     outcome = outcome_of(view, service)

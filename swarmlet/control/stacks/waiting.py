@@ -40,7 +40,7 @@ class Terms(NamedTuple):
     step: int = 0
 
 
-class Wait:
+class ServiceWait:
     """A wait in one state of the cluster. ``awaited`` has the verdicts that are not RUNNING."""
 
     def __init__(self, view: StoreView, terms: Terms, timers: PlanTimers, now: Instant) -> None:

@@ -75,37 +75,6 @@ def changed_since(view: StoreView, stack: str, version: Deployment) -> set[str]:
     return {name for each in later for name in each.changes}
 
 
-def deployment_of(view: StoreView, service: Service) -> Deployment | None:
-    """The version that has asked for a service's present tasks; None if no version has."""
-    version = last_to_replace_tasks(view, service)
-    written = decode_spec(version.changes[service.spec.name].after) if version else None
-    # The service has rolled itself back since, or somebody has restarted it.
-    return version if _tasks_of(written) == _tasks_of(service.spec) else None
-
-
-def last_to_replace_tasks(view: StoreView, service: Service) -> Deployment | None:
-    """The newest version that has created a service, or has asked for other tasks of it."""
-    for version in reversed(view.deployments.get(stack_of(service.spec), ())):
-        change = version.changes.get(service.spec.name, ServiceChange())
-        if _tasks_of(decode_spec(change.before)) != _tasks_of(decode_spec(change.after)):
-            return version
-    return None
-
-
-def _tasks_of(spec: ServiceSpec | None) -> object:
-    return (spec.template, spec.ports) if spec else None
-
-
-def changes_after(
-    view: StoreView, service: Service, version: Deployment
-) -> Iterator[tuple[Deployment, str, ServiceChange]]:
-    """What later versions have done to the other services of a stack, with their names."""
-    for later in view.deployments[stack_of(service.spec)]:
-        for name, change in later.changes.items() if later.number > version.number else ():
-            if name != service.spec.name and change.before != change.after:
-                yield later, name, change
-
-
 def stack_services(view: StoreView, stack: str) -> Iterator[Service]:
     return (service for service in view.services() if stack_of(service.spec) == stack)
 
