@@ -58,7 +58,8 @@ _DIFFERENCES: Final = {
     "`up --wait-timeout`": "It also counts the time to pull images and create containers.",
     "`post_start`, `pre_stop`": "[The node runs "
     "them](../compose.md#hooks-post_start-and-pre_stop), and shows their output only after a "
-    "failure. A failed `post_start` counts as a crash, and a failed `pre_stop` does not prevent "
+    "failure. `post_start` also runs after a crash or a reboot. "
+    "A failed `post_start` counts as a crash, and a failed `pre_stop` does not prevent "
     "the stop. `privileged` is refused.",
     "an edited file": "A program sees it only after `up` or `restart`.",
     "a changed network or volume": "It keeps its settings until it is removed.",
