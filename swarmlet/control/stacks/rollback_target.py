@@ -5,8 +5,7 @@ from collections.abc import Sequence
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER
-from swarmlet.model.stack_planning.history import changed_programs, make_a_difference
-from swarmlet.model.stack_standing import StackStanding
+from swarmlet.model.stack_planning.history import make_a_difference
 from swarmlet.model.stacks import Deployment
 from swarmlet.state.stacks.deployments import advised_command, last_announced
 from swarmlet.state.stacks.standing import standing_of
@@ -22,7 +21,7 @@ def default_target(view: StoreView, stack: str) -> int:
             advice=f"to remove the stack: {advised_command(view, stack, 'rm')}",
         )
     standing = standing_of(view, stack)
-    if repeated := _target_of_repetition(history, standing):
+    if repeated := _target_of_repetition(history):
         return repeated
     last = history[-1]
     target = standing.last_proven
@@ -48,7 +47,7 @@ def automatic_target(view: StoreView, stack: str) -> int:
     return max(standing_of(view, stack).base, history[0].number) if len(history) > 1 else 0
 
 
-def _target_of_repetition(history: Sequence[Deployment], standing: StackStanding) -> int | None:
+def _target_of_repetition(history: Sequence[Deployment]) -> int | None:
     """Who repeats a rollback, or comes after the cluster's own, means the same version."""
     last = history[-1]
     rollback = last_announced(history)
@@ -57,9 +56,9 @@ def _target_of_repetition(history: Sequence[Deployment], standing: StackStanding
     if rollback is not last:
         return rollback.returns_to if _has_crossed(last, rollback) else None
     if last.author == THE_CLUSTER:
-        # With nothing to undo, it may have returned to a version that has failed too.
-        has_not_failed = last.returns_to in {standing.last_proven, standing.unjudged}
-        return last.returns_to if has_not_failed or changed_programs(last) else None
+        # It undoes only one deployment, so it may have returned to a version that has failed too.
+        failed = {each.number for each in history if each.state is DeploymentState.FAILED}
+        return None if last.returns_to in failed else last.returns_to
     return last.returns_to if last.state.is_open else None
 
 
