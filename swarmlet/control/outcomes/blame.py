@@ -14,7 +14,7 @@ from swarmlet.control.outcomes import siblings
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
 from swarmlet.model.outcomes import VersionOutcome
-from swarmlet.model.specs import decode_spec, is_same_program
+from swarmlet.model.specs import ServiceSpec, decode_spec, is_same_program
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.store import StoreView
 
@@ -37,9 +37,13 @@ def with_beginning(view: StoreView, service: Service, outcome: VersionOutcome) -
 
 def for_crashes(view: StoreView, service: Service, outcome: VersionOutcome) -> int:
     """The number of the version that a service's crashes count against; 0 for none."""
+    own = view.deployments.of_service(service)
+    later = view.deployments.changes_beside(service, after=own.number) if own else ()
+    # After a boot, a good version also crashes until its database is up. And the rollback that
+    # cures a service must not pass the blame on by the crashes from before it.
+    since = max([outcome.grace_until, *(version.written_at for version, _, _ in later)])
     crashes = [each.last for each in outcome.incidents if each.streak]
-    # After a boot, a good version also crashes until its database is up.
-    crashes = [crash for crash in crashes if crash.ended_at > outcome.grace_until]
+    crashes = [crash for crash in crashes if crash.ended_at > since]
     if not crashes:
         return 0
     return _culprit(view, service, outcome, is_excused=all(each.is_excused for each in crashes))
@@ -71,9 +75,14 @@ def _suspects(view: StoreView, service: Service, own: int, until: float) -> Iter
     """The later versions up to a time that have changed another service, and still do."""
     beside_own: dict[str, bytes] = {}
     for version, name, change in view.deployments.changes_beside(service, after=own):
-        earlier = decode_spec(beside_own.setdefault(name, change.before))
         other = view.service_by_name(name)
-        # A new service takes nothing away, and a restart only for a moment.
-        is_undone = earlier and other and is_same_program(earlier.template, other.spec.template)
-        if earlier and not is_undone and version.began_at <= until:
+        earlier = map(decode_spec, (beside_own.setdefault(name, change.before), change.before))
+        if version.began_at <= until and all(_has_lost(other, spec) for spec in earlier):
             yield version.number
+
+
+def _has_lost(service: Service | None, spec: ServiceSpec | None) -> bool:
+    """Whether a service no longer runs what it did with this spec."""
+    if spec is None:
+        return False  # a new service takes nothing away, and a restart only for a moment
+    return service is None or not is_same_program(spec.template, service.spec.template)

@@ -118,8 +118,12 @@ def absences(view: StoreView, service: Service) -> list[Absence]:
     own = view.deployments.of_service(service)
     if own is None:
         return []
-    changes = view.deployments.changes_beside(service, after=own.number)
-    removals = (Absence(later.began_at) for later, _, change in changes if not change.after)
+    # One that has come back is absent as any new service is, until it serves.
+    removals = (
+        Absence(later.began_at)
+        for later, name, change in view.deployments.changes_beside(service, after=own.number)
+        if not change.after and view.service_by_name(name) is None
+    )
     return [*_absences_after(view, service, own.written_at), *removals]
 
 

@@ -41,7 +41,7 @@ from swarmlet.state.access import grants_of
 from swarmlet.state.commands import DeleteService, PutService, ServiceWrite
 from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.https.routes import is_leftover
-from swarmlet.state.stacks.deployments import advised_command, changed_since
+from swarmlet.state.stacks.deployments import advised_command, changed_since, stack_services
 from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
@@ -112,29 +112,29 @@ def plan(
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)
-    if not automatic:
-        steps += _untried_services(view, history, target, {step.name for step in steps})
+    steps += _untried_services(view, stack, {step.name for step in steps})
     written = {step.name for step in steps}
     held = (service for service in held_for_job(view, stack) if service.spec.name not in written)
     return steps + [Step(service.spec.name, Action.KEEP, service, service.spec) for service in held]
 
 
-def _untried_services(
-    view: StoreView, history: Sequence[Deployment], target: int, written: Container[str]
-) -> list[Step]:
-    """A step for each unproven service that has failed a later version without being changed by it.
+def _untried_services(view: StoreView, stack: str, written: Container[str]) -> list[Step]:
+    """A step for each service that has crashed before its proof, and whose version has not failed.
 
-    Only the rollback shows which version is to blame. It would else succeed while the crashes last.
+    Only the rollback shows which version is to blame. It would else succeed while the crashes last,
+    or leave the update of a good version paused.
     """
-    names = {each.failed_service for each in history if each.number > target}
     steps = []
-    for service in filter(None, map(view.service_by_name, sorted(names))):
+    for service in sorted(stack_services(view, stack), key=lambda each: each.spec.name):
         name = service.spec.name
         outcome = view.outcomes.get(service.id)
         if name in written or service.spec.is_job or outcome is None or outcome.was_proven:
             continue
-        step = Step(name, Action.UPDATE, service, registry_auth=service.registry_auth)
-        steps.append(_with_spec(step, service.spec))
+        has_trouble = service.is_paused or any(each.streak for each in outcome.incidents)
+        own = view.deployments.of_service(service) if has_trouble else None
+        if own is not None and own.state is not DeploymentState.FAILED:
+            step = Step(name, Action.UPDATE, service, registry_auth=service.registry_auth)
+            steps.append(_with_spec(step, service.spec))
     return steps
 
 

@@ -292,7 +292,12 @@ def _late_failures(
         for version in revocable
         if version.state is DeploymentState.SUCCEEDED and not version.is_rollback
     }
-    recent = {n for n, version in successes.items() if abs(now - version.ended_at) < FINAL_AFTER}
+    # A rollback tries its version again, and may only then show that it is the one to blame.
+    recent = {
+        version.returns_to or version.number
+        for version in revocable
+        if abs(now - version.ended_at) < FINAL_AFTER
+    }
     for service in stack_services(view, stack):
         # After an outage, an unproven version may have its first minute much later.
         may_fail = successes.keys() if service.is_unproven else recent & successes.keys()

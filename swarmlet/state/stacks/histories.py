@@ -1,11 +1,20 @@
 """The table of each stack's versions, and which of them has brought a service."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from typing import Final
+
+from msgspec.structs import replace
 
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import ServiceSpec, decode_spec, stack_of
 from swarmlet.model.stacks import Deployment, ServiceChange
+from swarmlet.runtime.clock import SECOND
 from swarmlet.state.tables import KeyedTable
+
+#: Tasks that a restart brings within this time after a version's end are still that version's.
+_RESTARTS_BELONG: Final = 60 * SECOND
+
+_SpecPart = Callable[[ServiceSpec | None], object]
 
 
 class HistoryTable(KeyedTable[tuple[Deployment, ...]]):
@@ -16,16 +25,25 @@ class HistoryTable(KeyedTable[tuple[Deployment, ...]]):
 
     def of_service(self, service: Service) -> Deployment | None:
         """The version that has asked for a service's present tasks; None if no version has."""
+        # Else a restart right after a deployment would save a bad version from its verdict.
+        brought = self._last_to_change(service, _program_of)
+        if brought and _has_written(brought, service, _program_of):
+            status = service.update_status
+            restarted_at = status.started_at if status else service.updated_at
+            if brought.state.is_open or restarted_at < brought.ended_at + _RESTARTS_BELONG:
+                return brought
         version = self.last_to_replace_tasks(service)
-        written = decode_spec(version.changes[service.spec.name].after) if version else None
         # The service has rolled itself back since, or somebody has restarted it.
-        return version if _tasks_of(written) == _tasks_of(service.spec) else None
+        return version if version and _has_written(version, service, _tasks_of) else None
 
     def last_to_replace_tasks(self, service: Service) -> Deployment | None:
         """The newest version that has created a service, or has asked for other tasks of it."""
+        return self._last_to_change(service, _tasks_of)
+
+    def _last_to_change(self, service: Service, part: _SpecPart) -> Deployment | None:
         for version in reversed(self.get(stack_of(service.spec), ())):
             change = version.changes.get(service.spec.name, ServiceChange())
-            if _tasks_of(decode_spec(change.before)) != _tasks_of(decode_spec(change.after)):
+            if part(decode_spec(change.before)) != part(decode_spec(change.after)):
                 return version
         return None
 
@@ -41,3 +59,11 @@ class HistoryTable(KeyedTable[tuple[Deployment, ...]]):
 
 def _tasks_of(spec: ServiceSpec | None) -> object:
     return (spec.template, spec.ports) if spec else None
+
+
+def _program_of(spec: ServiceSpec | None) -> object:
+    return (replace(spec.template, force_update=0), spec.ports) if spec else None
+
+
+def _has_written(version: Deployment, service: Service, part: _SpecPart) -> bool:
+    return part(decode_spec(version.changes[service.spec.name].after)) == part(service.spec)

@@ -84,3 +84,15 @@ def test_a_version_is_blamed_only_if_it_still_crashes_long_after_its_database_ha
     crash_web(shop, seconds)
     shop.cluster.sleep(100)
     assert state_of(shop, 1 + is_update) == state
+
+
+def test_the_rollback_that_cures_a_service_does_not_blame_it_for_its_earlier_crashes(cluster):
+    shop = Shop(cluster)
+    for web, db in (("app:1", "app:1"), ("app:2", "app:1"), ("app:2", "app:2")):
+        images = {"web": web, "db": db}
+        shop.write({"services": {n: {"image": i, "restart": "always"} for n, i in images.items()}})
+        shop.run(UP)
+    crash_web(shop, 120)
+    shop.cluster.sleep(6)
+    shop.run("compose -p shop rollback -y")
+    assert [state_of(shop, number) for number in (2, 3, 4)] == ["succeeded", "failed", "succeeded"]

@@ -336,6 +336,77 @@ def test_a_crash_at_its_start_does_not_pass_the_blame_for_a_later_crash_to_the_n
     assert world.states() == ["failed", "succeeded"]
 
 
+def test_the_clusters_rollback_resumes_the_update_that_the_undone_version_has_paused(world):
+    world.deploy(db(), web())
+    world.deploy(db(), web("app:2"))
+    world.deploy(db("db:2"), web("app:2"), atomic=True)
+    while world.images()["db"] == "db:2":
+        for task in world.running("web"):
+            world.report(task.id, TaskState.FAILED)
+        world.tick()
+    world.tick(100)
+    assert world.states() == ["succeeded", "succeeded", "failed", "succeeded"]
+    assert stored(world).state is OutcomeState.PROVEN
+
+
+def test_a_rollback_waits_for_a_service_whose_crashes_were_excused(world):
+    world.deploy(db(), web())
+    world.deploy(db(), web("app:2"))
+    world.deploy(db("bad"), web("app:2"))
+    keep_crashing(world, "web", seconds=60)
+    world.start_rollback()
+    keep_crashing(world, "web", seconds=150, after=3)
+    assert world.states() == ["succeeded", "failed", "failed", "failed"]
+
+
+def test_a_rollback_does_not_repeat_the_clusters_return_to_a_version_that_has_failed(world):
+    world.deploy(db(), web())
+    world.deploy(db(), web("app:2"))
+    world.deploy(db("db:2"), web("app:2"), atomic=True)
+    for _ in range(2):
+        keep_crashing(world, "web", seconds=200)
+    assert (world.history[-1].returns_to, world.states()[1]) == (2, "failed")
+    assert default_target(world.store, "shop") == 1
+
+
+@pytest.mark.parametrize("removes", [False, True])
+def test_a_late_rollback_still_shows_that_the_earlier_version_is_to_blame(world, removes):
+    world.deploy(db())
+    world.deploy(db(), web())
+    world.deploy(*([] if removes else [db("db:2")]), web(), prune=("db",) if removes else ())
+    keep_crashing(world, "web", seconds=620)
+    world.start_rollback(2)
+    keep_crashing(world, "web", seconds=150, after=3)
+    assert world.states()[:2] == ["succeeded", "failed"]
+
+
+def test_a_version_that_only_restarts_a_changed_service_is_not_blamed_in_place_of_the_change(world):
+    world.deploy(db(), web())
+    world.deploy(db("db:2"), web())
+    world.deploy(restarted(db("db:2")), web())
+    keep_crashing(world, "web", seconds=150)
+    assert world.states()[:2] == ["succeeded", "failed"]
+
+
+@pytest.mark.parametrize("is_deployed", [False, True])
+def test_a_restart_in_its_first_minute_does_not_save_a_bad_version(world, is_deployed):
+    world.deploy(web())
+    world.deploy(web("app:2"))
+    (world.deploy if is_deployed else world.write)(restarted(web("app:2")))
+    keep_crashing(world, "web", seconds=60)
+    assert world.states()[:2] == ["succeeded", "failed"]
+
+
+def test_a_later_restart_does_not_take_back_a_version_that_has_no_stored_proof(world):
+    write_format(world, formats.V0_6)
+    world.deploy(web())
+    world.deploy(web("app:2"), atomic=True)
+    world.tick(70)
+    world.write(restarted(web("app:2")))
+    keep_crashing(world, "web", seconds=60)
+    assert world.states() == ["succeeded", "succeeded"]
+
+
 def test_a_restart_does_not_take_its_proof_from_a_version(world):
     world.deploy(web())
     world.tick(70)
