@@ -123,6 +123,8 @@ class OutcomeReport(msgspec.Struct, frozen=True, rename="pascal", omit_defaults=
     #: Why it is pending or has failed; left out if it serves.
     cause: Annotated[str, documented_as(OutcomeCause)] = ""
     reason: str = ""
+    #: How often in a row a replica has crashed within a minute, even if it runs at the moment.
+    crashes: int = 0
 
 
 class HealthReport(Part, frozen=True):

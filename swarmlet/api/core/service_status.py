@@ -54,6 +54,7 @@ def health_to_json(
     """
     status = yield from health.evaluate_health(view, service)
     outcome = outcome_of(view, service, status)
+    crashes = max((incident.streak for incident in outcome.incidents), default=0)
     report = HealthReport(
         state=status.state,
         running_tasks=status.counts.running,
@@ -67,7 +68,7 @@ def health_to_json(
         release_aborted=bool(service.update_status and service.update_status.aborted),
         since=rfc3339(status.since) if status.since else "",
         verdict=verdict_on(_findings(service, status, outcome), service.update_status),
-        outcome=OutcomeReport(outcome.state, outcome.cause or "", outcome.reason),
+        outcome=OutcomeReport(outcome.state, outcome.cause or "", outcome.reason, crashes),
         unheard_nodes=Counter(_host(task, view) for task in status.unreachable),
         release=_release(release_owner(view, service)),
         notes=_grouped_by_topic(service_notes(view, service) + live_notes) if detailed else (),

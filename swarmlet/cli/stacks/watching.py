@@ -33,6 +33,7 @@ from swarmlet.model.api.plan_routes import (
     StepReport,
 )
 from swarmlet.model.quantities import NANOS
+from swarmlet.model.service_health import CRASH_LOOP
 from swarmlet.model.stack_plans import FailureCause, PlanKind, PlanState, StepAction, StepEffect
 
 #: Seconds beyond its timeout for which a command waits that the leader ends its plan.
@@ -101,7 +102,19 @@ class PlanWatcher:
         if last.successor is not None:
             app.warn(f"{self._turn.stack} has changed again since, by {describe(last.successor)}")
         unsettled = [status for status in self._statuses if status.name in last.unsettled]
+        self._warn_of_crash_loops(last)
         return Outcome(self._statuses, unsettled, self._deployed)
+
+    def _warn_of_crash_loops(self, last: PlanProgress) -> None:
+        """Name the services that the plan has left alone, and has found between two crashes."""
+        for status in self._statuses:
+            name = status.name
+            crashes = status.health.outcome.crashes if status.health.outcome else 0
+            if crashes >= CRASH_LOOP and not (self.has_changed(name) or name in last.unsettled):
+                self._app.warn(
+                    f"{name} crashed {crashes} times in a row, and has not run for a minute "
+                    f"since; see swarmlet service why {name}"
+                )
 
     def _follow(self, first: PlanProgress) -> PlanProgress:
         print_notices(self._app, first.warnings)

@@ -74,7 +74,8 @@ def test_a_repeated_deployment_says_why_it_waits_and_promises_no_shorter_wait(sh
 
 
 def test_a_crashing_service_does_not_fail_the_release_of_another_service(shop, crashes):
-    shop.deploy({"services": FILE["services"] | {"api": {"image": "app:3"}}}, "--timeout=90s")
+    file = {"services": FILE["services"] | {"api": {"image": "app:3"}}}
+    assert "warning: shop_web crashed" in shop.deploy(file, "--timeout=90s").err
     assert shop.running_images("api") == ["app:3"]
 
 
