@@ -169,10 +169,11 @@ def _proven(standing: StackStanding, history: History, version: Deployment) -> S
     last = standing.last_proven
     if number <= last or number in standing.mixed or version.state is DeploymentState.FAILED:
         return standing
-    # If a failed deployment is repeated with --atomic and fails again, its rollback has nothing to
-    # undo. That succeeds, although the failed version still runs.
+    # The cluster's rollback is judged only by what it undoes. It succeeds although an earlier
+    # version that has failed still runs.
     is_automatic = version.is_rollback and version.author == THE_CLUSTER
-    if is_automatic and not changed_programs(version):
+    failed = {each.number for each in history if each.state is DeploymentState.FAILED}
+    if is_automatic and (version.returns_to in failed or not changed_programs(version)):
         return standing
     if version.returns_to == 0:
         return standing  # it has removed the stack's services

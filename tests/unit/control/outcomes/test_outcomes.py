@@ -369,6 +369,14 @@ def test_a_rollback_does_not_repeat_the_clusters_return_to_a_version_that_has_fa
     assert default_target(world.store, "shop") == 1
 
 
+def test_the_clusters_return_to_a_failed_version_does_not_make_that_one_to_roll_back_to(world):
+    world.deploy(db(), web())
+    world.deploy(db(), web("bad"))
+    world.deploy(db("bad"), atomic=True)
+    assert world.states() == ["succeeded", "failed", "failed", "succeeded"]
+    assert default_target(world.store, "shop") == 1
+
+
 @pytest.mark.parametrize("removes", [False, True])
 def test_a_late_rollback_still_shows_that_the_earlier_version_is_to_blame(world, removes):
     world.deploy(db())
