@@ -59,7 +59,7 @@ from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats, tables
 from swarmlet.state.commands import Command, Outcome
 from swarmlet.state.ipam import AddressPool, PoolSnapshot
-from swarmlet.state.stacks.histories import HistoryTable
+from swarmlet.state.stack_histories import HistoryTable
 from swarmlet.state.tables import (
     ImageTable,
     KeyedTable,

@@ -83,7 +83,7 @@ def optional_features_of(module: str) -> set[str]:
         return {"stacks"}
     if module.startswith(("swarmlet.model.stack_planning.", "swarmlet.model.api.wanted_stacks")):
         return {"stacks"}
-    if module == "swarmlet.model.api.stack_rehearsals":
+    if module in {"swarmlet.model.api.stack_rehearsals", "swarmlet.state.stack_histories"}:
         return {"stacks"}
     if module.startswith("swarmlet.features.encryption."):  # only turns it on and off
         return {"encryption"}
