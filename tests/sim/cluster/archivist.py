@@ -8,7 +8,6 @@ from swarmlet.model.volumes.records import OperationKind as Kind
 from swarmlet.state.cluster_backups import progress_of
 
 from tests.sim.cluster.keeper import writer_spec
-from tests.sim.cluster.restic import LOCK_LAPSES
 from tests.sim.cluster.store import KINDS, REASONS, VERBS
 from tests.sim.cluster.users import encoded
 
@@ -142,12 +141,9 @@ class Archivist:
     # Repairs and checks at the end.
 
     def end_faults(self) -> None:
-        """Bring lost configs back, and let the locks of ended processes be old enough to lapse."""
+        """Bring lost configs back."""
         for store, files in self._configs:
             store.files["config"].update(files)
-        for restic in self._restics:
-            for lock in restic.store.files["locks"].values():
-                lock["at"] -= 0 if lock["is_held"] else LOCK_LAPSES
 
     async def check(self) -> None:
         """Check promises 26 to 28, in a cluster that has settled."""

@@ -164,6 +164,11 @@ class Restic:
             if process.is_alive and self.store.faults.get(("Remove", "locks")) in {None, "cuts"}:
                 locks.pop(ident, None)
 
+    def let_locks_lapse(self) -> None:
+        """Make the locks of ended processes old enough to be removed."""
+        for lock in self.store.files["locks"].values():
+            lock["at"] -= 0 if lock["is_held"] else LOCK_LAPSES
+
     def _new_id(self) -> str:
         return f"{self.world.rng.getrandbits(256):064x}"
 

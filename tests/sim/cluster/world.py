@@ -373,6 +373,8 @@ class World:
             await self.team.finish()
         if self.archivist:
             self.archivist.end_faults()
+        for restic in (self.volumes.restic, self.volumes.state_restic):
+            restic.let_locks_lapse()
         if self.database:
             await self.database.check()
         await check_outcome(self)
