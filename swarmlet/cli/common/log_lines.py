@@ -17,6 +17,7 @@ from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.docker.tasks import TASKS, ApiTask
 from swarmlet.model.api.merged_logs import LogNotice, LogUpdate, MergedLine, TaskOfLog
 from swarmlet.runtime.plain_text import shown_text
+from swarmlet.runtime.private_values import without_values
 
 
 class TaskLogLine(NamedTuple):
@@ -105,3 +106,10 @@ def read_log_lines(source: LogSource, pieces: Iterable[bytes]) -> Iterator[list[
     for piece in pieces:
         yield [parse_log_line(line) for line in splitter.feed(piece)]
     yield [parse_log_line(line) for line in splitter.flush()]
+
+
+def quoted_log(app: App, lines: list[str], hint: str) -> list[str]:
+    """Log lines as they are shown below an error, followed by a hint; empty without lines."""
+    # A program that cannot connect often prints its address, with the password.
+    shown = (without_values(line, app.private_variables) for line in lines)
+    return [*(f"  | {line}" for line in shown), hint] if lines else []

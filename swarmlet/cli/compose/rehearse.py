@@ -7,7 +7,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from swarmlet.cli.app import App
-from swarmlet.cli.common.log_lines import last_lines
+from swarmlet.cli.common.log_lines import last_lines, quoted_log
 from swarmlet.cli.common.polling import ATTEMPTS, poll
 from swarmlet.cli.errors import DidNotConverge, UnsupportedCommand
 from swarmlet.cli.interruption import interrupted_by_sigterm
@@ -35,7 +35,6 @@ from swarmlet.model.stack_plans import FailureCause
 from swarmlet.model.stack_rehearsals import RehearsalPhase
 from swarmlet.runtime import console
 from swarmlet.runtime.plain_text import one_line
-from swarmlet.runtime.private_values import without_values
 
 #: Seconds for which the command waits for the removal of its copy, which goes on without it.
 _REMOVAL_WITHIN: Final = 120.0
@@ -212,8 +211,8 @@ class _Rehearsing:
         if not lines and report.failed_task:
             lines = last_lines(self._app, report.failed_task, LAST_LINES)
             hint = "  (end of its log)"
-        for line in (*(f"  | {line}" for line in lines), hint) if lines else ():
-            console.echo(one_line(without_values(line, self._app.private_variables)), err=True)
+        for line in quoted_log(self._app, lines, hint):
+            console.echo(one_line(line), err=True)
 
     def _leave(self, report: RehearsalReport) -> None:
         """Say how to reach a copy that stays, or wait for its removal."""

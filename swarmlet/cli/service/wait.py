@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common import ago
-from swarmlet.cli.common.log_lines import last_lines
+from swarmlet.cli.common.log_lines import last_lines, quoted_log
 from swarmlet.cli.common.output import count_of
 from swarmlet.cli.common.polling import POLL, RetryingPoller
 from swarmlet.cli.errors import DidNotConverge
@@ -35,7 +35,6 @@ from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime import console
 from swarmlet.runtime.clock import utc_now
 from swarmlet.runtime.plain_text import one_line
-from swarmlet.runtime.private_values import without_values
 
 _DIGITS: Final = re.compile(r"\d+")
 #: The maximum number of problems shown for one service.
@@ -251,9 +250,7 @@ def failure_log_tail(app: App, task_ids: Iterable[str]) -> list[str]:
         return []
     app.shown_logs.add(frozenset(lines))
     hint = f"  (end of its log; for all lines: swarmlet task logs {task})"
-    # A program that cannot connect often prints its address, with the password.
-    shown = (without_values(line, app.private_variables) for line in lines)
-    return [*(f"  | {line}" for line in shown), hint] if lines else []
+    return quoted_log(app, lines, hint)
 
 
 def print_failure_log(app: App, task_ids: Iterable[str]) -> None:
