@@ -1,4 +1,4 @@
-"""The table of each stack's versions, and which of them has brought a service."""
+"""The table of each stack's versions. It also finds the version that last changed a service."""
 
 from collections.abc import Callable, Iterator
 from typing import Final
@@ -24,7 +24,7 @@ class HistoryTable(KeyedTable[tuple[Deployment, ...]]):
         super().__init__(tuple[Deployment, ...], since=since)
 
     def of_service(self, service: Service) -> Deployment | None:
-        """The version that has asked for a service's present tasks; None if no version has."""
+        """The stack's version that deployed what a service runs now; None if none did."""
         # Else a restart right after a deployment would save a bad version from its verdict.
         brought = self._last_to_change(service, _program_of)
         if brought and _has_written(brought, service, _program_of):

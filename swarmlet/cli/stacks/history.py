@@ -53,7 +53,7 @@ def read_history(app: App, stack: str) -> list[HistoryEntry]:
 
 
 def warn_of_points(app: App, stack: str) -> None:
-    """Before a removal that leaves the data. It is a usual answer to a failed deployment."""
+    """Warn that removing a stack also removes the points that ``rollback --with-data`` needs."""
     points = (entry.point for entry in read_history(app, stack))
     if count := sum(bool(point and point.is_taken and point.volumes) for point in points):
         app.warn(

@@ -82,7 +82,7 @@ def _suspects(view: StoreView, service: Service, own: int, until: float) -> Iter
 
 
 def _has_lost(service: Service | None, spec: ServiceSpec | None) -> bool:
-    """Whether a service no longer runs what it did with this spec."""
+    """Whether a service was removed, or its tasks were changed, since it had this ``spec``."""
     if spec is None:
         return False  # a new service takes nothing away, and a restart only for a moment
     return service is None or not is_same_program(spec.template, service.spec.template)

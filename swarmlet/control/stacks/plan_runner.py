@@ -171,8 +171,10 @@ class PlanRunner:
             return self._give_way(f"somebody else changed {self._stack} meanwhile")
         if self._plan.goal is Goal.WRITTEN:
             return self._succeed(None)
-        if (last := self._last_steps()) and (broken := last.in_the_way()):
-            return self._take_last_step(last, broken)
+        last = self._last_steps()
+        broken_sidecars = last.in_the_way() if last else []
+        if last and broken_sidecars:
+            return self._take_last_step(last, broken_sidecars)
         verdicts = {name: judge.of_step(name).of(name) for name in judge.steps}
         promotable = [
             service.spec.name

@@ -26,10 +26,10 @@ GIVES_WAY_AFTER: Final = 30 * SECOND
 
 
 class Terms(NamedTuple):
-    """Who waits, and for how long."""
+    """The services for which a plan or a version waits, and the limits of that wait."""
 
     stack: str
-    #: The services that it has asked to run.
+    #: The services that it has asked to run, including its jobs.
     services: Sequence[Service]
     #: In nanoseconds; 0 for none.
     timeout: int
@@ -96,12 +96,12 @@ class ServiceWait:
         return self._timers.lasted(f"stuck at {self._terms.step}", self._now, holds=is_stuck)
 
     def runs_job(self) -> bool:
-        """Whether one of the jobs is running, and has not failed so far."""
+        """Whether a job of the plan or version is running, and has not failed so far."""
         jobs = (service for service in self._terms.services if is_at_work(self._view, service))
         return any(not health_of(self._view, job).reasons for job in jobs)
 
     def _long_unhealthy(self, names: Iterable[str]) -> str:
-        """One of these services with a task that has long run without serving; "" if none has.
+        """The name of a service whose task has waited too long for its health check, or "".
 
         The time is that of one task, so a rolling update that makes progress does not count.
         """

@@ -308,7 +308,7 @@ def test_a_lack_of_room_fails_only_a_deployment_that_has_asked_for_the_point(sit
 
 
 @pytest.mark.parametrize(("setting", "status"), [("", 0), ("return-point: true", 1)])
-def test_no_point_is_taken_that_would_make_its_node_short(
+def test_no_point_is_taken_that_would_leave_its_node_short_of_disk_space(
     make_cluster, monkeypatch, setting, status
 ):
     """A node that is short drops all its points, the earlier ones too."""
