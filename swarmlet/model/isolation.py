@@ -1,7 +1,7 @@
 """What a container loses so that it can reach nothing real.
 
 A rehearsal of a recovery, a rehearsal of a deployment, a backup's verification and a database's
-trial all ask here. docs/design/rehearsals.md compares them.
+trial all ask here. docs/design/updates.md compares them.
 """
 
 from collections.abc import Mapping

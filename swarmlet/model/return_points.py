@@ -1,6 +1,6 @@
 """A point to return to: a stack's data as it was before a deployment that can change it.
 
-docs/design/return-points.md has the rules.
+docs/design/updates.md has the rules.
 """
 
 import enum

@@ -1,1 +1,1 @@
-"""Certificates for the host names of routes (docs/design/certificates.md)."""
+"""Certificates for the host names of routes (docs/design/https.md)."""

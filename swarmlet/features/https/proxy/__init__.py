@@ -1,1 +1,1 @@
-"""HTTP routes: each node runs HAProxy, which sends requests to tasks (docs/design/proxy.md)."""
+"""HTTP routes: each node runs HAProxy, which sends requests to tasks (docs/design/https.md)."""

@@ -1,1 +1,1 @@
-"""Tries a deployment on a copy of a stack and of its data (docs/design/rehearsals.md)."""
+"""Tries a deployment on a copy of a stack and of its data (docs/design/updates.md)."""
