@@ -69,3 +69,18 @@ def crash_for(cluster, image: str, seconds: float) -> None:
     for engine in engines:
         engine.programs[image] = "crashes"
     cluster.world.nursery.start_soon(recover)
+
+
+def crash_after(cluster, image: str, seconds: int) -> None:
+    """Let each container of an image crash when it has run for some seconds."""
+
+    async def watch() -> None:
+        while True:
+            await trio.sleep(1)
+            for engine in (machine.engine for machine in cluster.machines.values()):
+                for container in engine.running():
+                    has_run_for = trio.current_time() - container["RunsSince"]
+                    if container["Image"] == image and has_run_for >= seconds:
+                        engine.end(container["Id"], 1)
+
+    cluster.world.nursery.start_soon(watch)

@@ -720,7 +720,8 @@ def _way_out_of_pause(view: StoreView, service: Service) -> str:
     writers = [d for d in view.deployments.get(stack, ()) if name in d.changes]
     if writers and writers[-1].returns_to:
         # A rollback of the service would bring back the version that was undone.
-        return advised_command(view, stack, f"rollback --to {writers[-1].returns_to}")
+        again = advised_command(view, stack, f"rollback --to {writers[-1].returns_to}")
+        return f"{again}; or choose another version from {advised_command(view, stack, 'history')}"
     if command := project_rollback(view, service):
         return command
     rollback = f"swarmlet service rollback {name}"
@@ -766,8 +767,8 @@ def _service_rollbacks(
 
 
 def _covers_rollback(deployment: Deployment, at: Instant, now: Instant) -> bool:
-    """Whether a service's rollback at this time is part of its stack's rollback, or led to one."""
-    if deployment.is_rollback:
+    """Whether a service's rollback at this time belongs to an automatic one of its stack."""
+    if deployment.is_rollback and deployment.author == THE_CLUSTER:
         return deployment.started_at <= at <= (deployment.ended_at or now)
     return deployment.atomic and deployment.started_at <= at <= deployment.ended_at
 

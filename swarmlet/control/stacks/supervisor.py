@@ -285,18 +285,22 @@ class _OpenVersion:
 def _late_failures(
     view: StoreView, stack: str, history: Sequence[Deployment], now: Instant
 ) -> Iterator[AnyCommand]:
-    """Mark recent successful deployments as failed if their new tasks have failed since."""
+    """Mark recent successes as failed if their new tasks have failed since.
+
+    Those of rollbacks too: the version that one returns to may never have had its first minute.
+    """
     revocable = history if view.supports(capabilities.LATE_FAILURES) else history[-1:]
     successes = {
         version.number: version
         for version in revocable
-        if version.state is DeploymentState.SUCCEEDED and not version.is_rollback
+        if version.state is DeploymentState.SUCCEEDED
     }
     # A rollback tries its version again, and may only then show that it is the one to blame.
     recent = {
-        version.returns_to or version.number
+        number
         for version in revocable
         if abs(now - version.ended_at) < FINAL_AFTER
+        for number in (version.number, version.returns_to or version.number)
     }
     for service in stack_services(view, stack):
         # After an outage, an unproven version may have its first minute much later.

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from tests.commands.outages import crash_for
+from tests.commands.outages import crash_after, crash_for
 from tests.commands.stacks.shop import DEPLOY, error_of
 from tests.sim.cluster.engine import LISTENS_AFTER
 
@@ -113,6 +113,26 @@ def test_a_version_that_the_next_up_follows_at_once_is_one_to_roll_back_to(shop)
         shop.run(f"{UP} -d")
     shop.run("stack rollback shop")
     assert shop.running_images("web") == ["app:2"]
+
+
+@pytest.mark.parametrize(
+    ("deploy", "problem"),
+    [
+        ({}, "or choose another version"),
+        ({"rollback_config": {"parallelism": 1}}, "shop_web is down"),
+        ({"update_config": {"failure_action": "rollback"}}, "shop_web was rolled back"),
+    ],
+)
+def test_a_rollback_to_a_version_that_never_had_its_first_minute_fails_if_that_crashes(
+    shop, deploy, problem
+):
+    crash_after(shop.cluster, "app:2", 20)
+    for image in ("app:1", "app:2", "app:3"):
+        shop.write({"services": {"web": {"image": image, "restart": "always", "deploy": deploy}}})
+        shop.run(f"{UP} -d")
+    shop.run("compose -p shop rollback -y")
+    shop.cluster.until(lambda: states(shop)[-1] == "failed", within=120)
+    assert problem in shop.cluster.run("status").out
 
 
 @pytest.mark.parametrize("mounts", [[], ["/etc/app:/etc/app"]])
