@@ -1,4 +1,4 @@
-"""``GET /swarmlet/board``: streams the dashboard's data, then its changes (docs/design/cli.md).
+"""``GET /swarmlet/board``: streams the dashboard's data, then its changes.
 
 Each line is built after the previous one was sent, from all changes up to then. So a slow client
 gets fewer lines, and only the IDs of changed objects are buffered for it.
