@@ -1,21 +1,21 @@
 """What fills a disk, in words, and how to free it. Pure."""
 
+from collections.abc import Mapping
 from typing import Final
 
 from swarmlet.model.disks import DiskOwner, DiskSpace, OwnerKind
 from swarmlet.model.ids import ENGINE_ID, SHORT_ID
 from swarmlet.model.quantities import format_bytes
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_dialect import recreate_advice
 
 #: What a kind is called, and how to free it.
 _KINDS: Final[dict[str, tuple[str, str]]] = {
-    OwnerKind.CONTAINER_LOG: (
-        "log",
-        "swarmlet service update --force {service}, then swarmlet system prune",
-    ),
+    OwnerKind.CONTAINER_LOG: ("log", "{recreate}, then swarmlet system prune"),
     OwnerKind.KEPT_LOG: ("kept logs", "swarmlet update --log-node-size SIZE"),
     OwnerKind.CONTAINER_FILES: (
         "files in containers",
-        "swarmlet service update --force {service}, then swarmlet system prune; the files are lost",
+        "{recreate}, then swarmlet system prune; the files are lost",
     ),
     OwnerKind.VOLUME: ("volume", "swarmlet volume move {name} NODE"),
     OwnerKind.HOST_FOLDER: ("folder", "swarmlet exec {service}, and delete what it does not need"),
@@ -66,8 +66,11 @@ def describe_owner(owner: DiskOwner) -> str:
     return " ".join(words)
 
 
-def how_to_free(owner: DiskOwner, node: str) -> str:
-    """Advice on how to free the disk space that something takes on a node; "" if unknown."""
+def how_to_free(owner: DiskOwner, node: str, specs: Mapping[str, ServiceSpec]) -> str:
+    """Advice on how to free the disk space that something takes on a node; "" if unknown.
+
+    ``specs`` are the services that the caller knows, by name.
+    """
     if _is_plain_container(owner):
         return f"on {node}: remove the container, and create it again"
     if owner.kind == OwnerKind.VOLUME and not owner.services:
@@ -79,7 +82,8 @@ def how_to_free(owner: DiskOwner, node: str) -> str:
         kind = OwnerKind.CONTAINER_FILES  # a volume without a name goes with its task
     _, advice = _KINDS.get(kind, ("", ""))
     service = next(iter(owner.services), "SERVICE")
-    return advice.format(node=node, name=owner.name, service=service)
+    recreate = recreate_advice(specs.get(service) or ServiceSpec(name=service))
+    return advice.format(node=node, name=owner.name, service=service, recreate=recreate)
 
 
 def _is_plain_container(owner: DiskOwner) -> bool:

@@ -8,7 +8,7 @@ from swarmlet.api.access.view import ScopedView
 from swarmlet.control.problems.listing import find_problems
 from swarmlet.control.problems.pressure import joined_with_shortage, shortage_problems
 from swarmlet.model.access.roles import Caller, ClientRole
-from swarmlet.model.naming import AS_COMPOSE_LABEL
+from swarmlet.model.naming import AS_COMPOSE_LABEL, STACK_LABEL
 from swarmlet.model.pressure import END_TASKS, Shortage, Supply, SupplyHolder
 from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.specs import Role
@@ -72,7 +72,8 @@ def leaking(cluster):
 
 
 def test_a_compose_project_is_advised_to_set_the_limit_in_its_file(leaking):
-    leaking.create(service_spec("app", "serves:1") | {"Labels": {AS_COMPOSE_LABEL: "true"}})
+    labels = {AS_COMPOSE_LABEL: "true", STACK_LABEL: "shop"}
+    leaking.create(service_spec("app", "serves:1") | {"Labels": labels})
     out = status_with(leaking, "node n1 was short of memory because of app")
     assert "set mem_limit for app in its Compose file" in out
     assert "service update" not in out

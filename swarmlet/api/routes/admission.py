@@ -40,6 +40,7 @@ from swarmlet.model.schedules.labels import TO_HAVE_NO_RUNS, loses_schedule
 from swarmlet.model.service_guards import bypassed_guards
 from swarmlet.model.sidecars import OF, main_name
 from swarmlet.model.specs import ResourceRequirements, ServiceSpec, stack_of
+from swarmlet.model.stack_dialect import service_command
 from swarmlet.model.stack_plans import PlanKind
 from swarmlet.model.validate.specs import (
     service_change_problems,
@@ -141,7 +142,7 @@ def follows_main(sidecar: Service, main: Service, verb: str) -> FailedPreconditi
     """The refusal to stop or start a sidecar alone."""
     return FailedPrecondition(
         f"{sidecar.spec.name} is a sidecar, which runs whenever {main.spec.name} does",
-        advice=f"swarmlet service {verb} {main.spec.name}",
+        advice=service_command(main.spec, verb),
     )
 
 
@@ -236,10 +237,8 @@ def _stays_stopped(call: ApiCall, old: Service | None) -> list[SpecNotice]:
         return [SpecNotice(f"the recovery starts service {old.spec.name} once its data is back")]
     if waits_for_job(view, old):  # a start by hand would run the old program during a migration
         return [SpecNotice(f"service {old.spec.name} is stopped until a job ends")]
-    name = main_name(old.spec) or old.spec.name
-    return [
-        SpecNotice(f"service {old.spec.name} stays stopped until: swarmlet service start {name}")
-    ]
+    start = service_command((main_of(view, old) or old).spec, "start")
+    return [SpecNotice(f"service {old.spec.name} stays stopped until: {start}")]
 
 
 def _may_be_undone(call: ApiCall, spec: ServiceSpec) -> list[SpecNotice]:

@@ -29,6 +29,7 @@ from swarmlet.model.json_types import Json
 from swarmlet.model.objects import Config, Secret
 from swarmlet.model.origins import stack_of_dotenv
 from swarmlet.model.specs import ConfigSpec, ContainerSpec, SecretSpec
+from swarmlet.model.stack_dialect import service_command
 from swarmlet.model.validate.secrets import config_problems, secret_problems
 from swarmlet.stack.env_lines import unreadable_lines
 from swarmlet.state.commands import AnyCommand, DeleteConfig, DeleteSecret, PutConfig, PutSecret
@@ -142,7 +143,7 @@ def _require_no_kept_task(view: StoreView, stored: Secret | Config) -> None:
         if any(stored.id in _file_ids(task.spec.container) for task in tasks):
             raise InvalidInput(
                 f"'{stored.spec.name}' is in use by tasks of the service {service.spec.name}",
-                advice=f"replace them first: swarmlet service update --force {service.spec.name}",
+                advice=f"replace them first: {service_command(service.spec, 'update --force')}",
             )
 
 

@@ -13,6 +13,7 @@ from swarmlet.errors import About
 from swarmlet.model.api.docker.base import Editable, Kind
 from swarmlet.model.api.docker.services import SERVICES
 from swarmlet.model.api.docker.tasks import TASKS, ApiTask
+from swarmlet.model.stack_dialect import service_command
 
 T = TypeVar("T")
 
@@ -79,7 +80,7 @@ def _find(app: App, reference: str, *, runs: bool) -> Editable[ApiTask] | None:
     task = newest_task(candidates, slot, tasks.NameCache(app).nodes if by_name else {}, runs=runs)
     if task is None:
         problem = "does not run" if runs else "has no tasks"
-        advice = f"swarmlet service ps {service} shows its tasks"
+        advice = f"{service_command(owner.details.spec, 'ps')} shows its tasks"
         if runs:
             advice += f"; swarmlet run {service} COMMAND needs none"
         raise NoSuchObject(f"{reference} {problem}", advice=advice)

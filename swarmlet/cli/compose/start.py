@@ -84,8 +84,8 @@ def _require_decided(app: App, project: ComposeProject, chosen: Sequence[str]) -
                 app,
                 service,
                 status,
-                retry="swarmlet compose up -d",
-                undo="swarmlet compose rollback",
+                retry=f"swarmlet compose -p {project.name} up -d",
+                undo=f"swarmlet compose -p {project.name} rollback",
             )
 
 

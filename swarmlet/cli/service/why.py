@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from typing import Final
 
 import click
+from msgspec.structs import replace
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common import ago, task_lookup
@@ -25,6 +26,7 @@ from swarmlet.model.problems import ProblemKind
 from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.serving import is_optional
 from swarmlet.model.sidecars import main_name_in
+from swarmlet.model.stack_dialect import Change, change_advice, service_command
 from swarmlet.runtime.plain_text import one_line
 
 #: The maximum number of tasks listed with the same problem. A large service may have thousands.
@@ -112,7 +114,8 @@ def _explain_stop(status: ServiceProgress, details: ApiService) -> list[str]:
         )
     replicas = details.spec.replicas
     size = f" with {count_of(replicas, 'replica')}" if replicas else ""
-    return [*lines, f"To start it{size}: swarmlet service start {status.main or name}"]
+    start = service_command(replace(details.spec, name=status.main or name), "start")
+    return [*lines, f"To start it{size}: {start}"]
 
 
 def _has_other_explanation(status: ServiceProgress) -> bool:
@@ -209,8 +212,9 @@ def _advise_on_placement(status: ServiceProgress, details: ApiService) -> Iterat
     lacks_room = any(problem.lacks_room for problem in status.problems)
     if is_start_first and old_tasks_remain and lacks_room:
         yield "Its update order is start-first: a new task needs room beside the old one."
-        command = f"swarmlet service update --update-order stop-first {status.name}"
-        yield f"To stop the old task first: {command}"
+        edit = "set deploy: {update_config: {order: stop-first}}"
+        advice = change_advice(details.spec, Change("--update-order stop-first", edit))
+        yield f"To stop the old task first: {advice}"
 
 
 def _explain_unreachable(status: ServiceProgress) -> Iterator[str]:

@@ -3,9 +3,11 @@
 from collections.abc import Collection
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.services import get_service
 from swarmlet.client.typed import ask_if_supported
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.api.anonymous_files import LIST_ANONYMOUS, AnonymousQuery
+from swarmlet.model.stack_dialect import service_command
 
 
 def require_none(app: App, services: Collection[str], *, only_restarts: bool = False) -> None:
@@ -29,10 +31,11 @@ def require_none(app: App, services: Collection[str], *, only_restarts: bool = F
     if not report.found:
         return
     name = report.found[0].service
+    removal = service_command(get_service(app, name).spec, "rm")
     own = {each.path: each.saving_command for each in report.found if each.service == name}
     raise FailedPrecondition(
         f"service {name} has files at {', '.join(own)} in no volume that the cluster keeps, and "
         "its next container would not find them; nothing was deployed",
         advice=f"save what you need with {' and '.join(own.values())}, then run "
-        f"swarmlet service rm {name}, deploy again, and copy it back",
+        f"{removal}, deploy again, and copy it back",
     )

@@ -64,7 +64,10 @@ def name_what_stays(app: App, before: Sequence[StackData], after: Sequence[Stack
 
 
 def volume_advice(stack: str, *, is_all: bool) -> str:
-    """What to do about volumes that a removal has left."""
+    """What to do about volumes that a removal has left.
+
+    Only ``stack rm`` asks for all of them. ``compose down -v`` would leave some.
+    """
     if is_all:
         return f"solve that, then repeat: swarmlet stack rm --yes --volumes {stack}"
     return "solve that, then repeat the command"

@@ -33,6 +33,7 @@ from swarmlet.cli.stacks.watching import Outcome
 from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import EditableService
 from swarmlet.model.api.wanted_stacks import PlanPreview, ServiceEffect, StackPlan, Treatment
+from swarmlet.model.stack_dialect import stack_command
 from swarmlet.model.stack_plans import Goal, PlanKind
 
 REPLACE: Final = click.option(
@@ -199,7 +200,8 @@ def deploy_stack(
         preparation.warn_of_loose_journals(service.spec for service in outcome.deployed)
         _conclude(app, name, plan, outcome, options, start=start)
     elif Treatment.IDLE not in options.treatments.values():
-        app.note(f"follow it with: swarmlet stack ps {name}")
+        specs = (service.spec for service in change.desired.values())
+        app.note(f"follow it with: {stack_command(name, specs, 'ps')}")
     _name_unchecked(app, preparation.images.unchecked)
     return change.asked
 

@@ -30,6 +30,7 @@ from swarmlet.model.api.wanted_stacks import LifecycleRequest
 from swarmlet.model.service_health import ServiceState
 from swarmlet.model.sidecars import main_name_in
 from swarmlet.model.specs import is_same_program, stack_of
+from swarmlet.model.stack_dialect import recreate_advice
 from swarmlet.model.stack_planning.lifecycle import ending_stages
 from swarmlet.model.stack_planning.running import RunningStack
 from swarmlet.model.stack_plans import PlanKind
@@ -141,10 +142,10 @@ def restart_services(app: App, services: Sequence[ApiService], waiting: Waiting)
     stopped = [service for service in services if service.stopped]
     running = _to_replace(app, [service for service in services if not service.stopped])
     if not stopped and not running:
+        again = recreate_advice(replace(services[0].spec, name="JOB"))
         raise FailedPrecondition(
             "a job is not restarted",
-            advice="to run it again: swarmlet service update --force JOB, "
-            "or with a schedule: swarmlet job run JOB",
+            advice=f"to run it again: {again}, or with a schedule: swarmlet job run JOB",
         )
     require_startable(app, stopped)
     for turn, members in _by_stack(app, [*stopped, *running], PlanKind.RESTART):

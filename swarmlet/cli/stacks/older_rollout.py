@@ -62,6 +62,7 @@ from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.https.routes import route_secrets
 from swarmlet.model.notices import NoticeCause
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_dialect import stack_command
 from swarmlet.model.stack_planning.deployment import PlannedDeployment
 from swarmlet.model.stack_planning.reruns import has_final_exit
 from swarmlet.model.stack_planning.updates import ServiceUpdate
@@ -113,7 +114,7 @@ def roll_out(
         record.mark_sent()
         if options.goal is Goal.WRITTEN:
             return Outcome([], [], [])
-        follow = f"swarmlet stack ps {name}"
+        follow = stack_command(name, (each.spec for each in change.desired.values()), "ps")
         unsettled = []
         if options.goal is Goal.STARTED:  # the cluster alone then decides on the version
             patience = Patience(app, _PATIENCE)
@@ -322,7 +323,8 @@ class RecordedDeployment:
             condition = "" if self._is_applying else " if a service fails"
             self._app.note(f"the cluster takes the deployment back{condition}")
         elif self._is_applying:
-            undo = f", or undo it: swarmlet stack rollback {self.stack}" if self.id else ""
+            command = stack_command(self.stack, self.written.values(), "rollback")
+            undo = f", or undo it: {command}" if self.id else ""
             self._app.note(f"not all services were sent; repeat the command{undo}")
 
     def _leaves_release_running(

@@ -23,6 +23,7 @@ from swarmlet.model.api.docker.networks import NETWORKS
 from swarmlet.model.ids import ENGINE_ID
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.sidecars import main_name_in
+from swarmlet.model.stack_dialect import stack_command
 from swarmlet.model.stack_plans import Cleanup
 
 
@@ -131,7 +132,8 @@ class ProjectWayBack(ending.DataWayBack[ProjectSides]):
             if commands.editable_services(app, name) or count_unended(app.client, ids):
                 raise
             # A network or a file that is left must not keep the project from starting.
-            app.warn(f"{error.message}; swarmlet stack rm {name} removes the rest")
+            command = stack_command(name, (member.spec for member in members), "rm")
+            app.warn(f"{error.message}; {command} removes the rest")
 
     def _tidy(self) -> None:
         """Print what stays in the cluster, and trim the record to what a later import needs."""

@@ -1,9 +1,10 @@
 """The part of ``system df`` that shows each node's free space, and what fills its disks."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 from typing import Final
 
 from swarmlet.cli.app import App
+from swarmlet.cli.common.services import list_services
 from swarmlet.cli.common.silent_nodes import require_all_nodes, warn_of_silent_node
 from swarmlet.cli.common.table import Column, TableRow, print_table, render_table
 from swarmlet.client.api import RemoteError, if_route_is_unknown
@@ -14,6 +15,7 @@ from swarmlet.model.api import usage
 from swarmlet.model.api.usage import DiskOwnersQuery
 from swarmlet.model.disks import DiskOwner, DiskReport, NodeDisk, NodeDisks
 from swarmlet.model.quantities import format_bytes
+from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.plain_text import one_line
 
 COLUMNS: Final = (
@@ -40,11 +42,12 @@ _MANY_FILES: Final = 0.01
 def print_owners(app: App, node: str) -> None:
     """Print what takes up disk space on one node, or on all for "". Raises PartialFailure."""
     report = _fetch(app, DiskOwnersQuery(node, others=True))
+    specs = _fetch_specs(app)
     if app.style == "table":
         print_table(app, COLUMNS, list(_table_rows(report)))
-        _note_how_to_free(app, report)
+        _note_how_to_free(app, report, specs)
     else:
-        print_table(app, COLUMNS, list(_all_rows(report)))
+        print_table(app, COLUMNS, list(_all_rows(report, specs)))
     _warn(app, report)
     require_all_nodes(app, report.missing)
 
@@ -79,6 +82,14 @@ def _fetch(app: App, query: DiskOwnersQuery) -> DiskReport:
         return ask(client, usage.DISK_OWNERS, query)
 
 
+def _fetch_specs(app: App) -> dict[str, ServiceSpec]:
+    """The services by name, which only word the advice. Full disks may have cost the leader."""
+    try:
+        return {each.spec.name: each.spec for each in list_services(app, {"status": "false"})}
+    except RemoteError:
+        return {}
+
+
 def _disks(report: DiskReport) -> Iterator[tuple[NodeDisks, NodeDisk]]:
     for node in report.nodes:
         for disk in node.disks:
@@ -106,7 +117,7 @@ def _table_rows(report: DiskReport, limit: int | None = None) -> Iterator[TableR
         yield from rest
 
 
-def _all_rows(report: DiskReport) -> Iterator[TableRow]:
+def _all_rows(report: DiskReport, specs: Mapping[str, ServiceSpec]) -> Iterator[TableRow]:
     for node, disk in _disks(report):
         for owner in disk.owners:
             yield {
@@ -121,7 +132,7 @@ def _all_rows(report: DiskReport) -> Iterator[TableRow]:
                 "Kind": owner.kind,
                 "Name": owner.name,
                 "Services": ",".join(owner.services),
-                "ToFree": how_to_free(owner, node.name),
+                "ToFree": how_to_free(owner, node.name, specs),
             }
 
 
@@ -135,13 +146,13 @@ def _owner_cells(disk: NodeDisk, owner: DiskOwner) -> dict[str, str]:
     return {"Size": owner_size(owner), "Owner": describe_owner(owner) + files}
 
 
-def _note_how_to_free(app: App, report: DiskReport) -> None:
+def _note_how_to_free(app: App, report: DiskReport, specs: Mapping[str, ServiceSpec]) -> None:
     """Print how to free each kind of used disk space, with the largest item as an example."""
     owners = [(node, owner) for node, disk in _disks(report) for owner in _shown_owners(disk)]
     owners.sort(key=lambda pair: -pair[1].size)
     lines: dict[str, str] = {}
     for node, owner in owners:
-        if advice := how_to_free(owner, node.name):
+        if advice := how_to_free(owner, node.name, specs):
             lines.setdefault(owner.kind, f"{describe_owner(owner)}: {advice}")
     if lines:
         app.note("\nTo free space:")

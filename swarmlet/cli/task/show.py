@@ -7,11 +7,13 @@ from swarmlet.cli.common import task_lookup, tasks
 from swarmlet.cli.common.limited_access import is_limited, require_allowed
 from swarmlet.cli.common.options import INSPECT_FORMAT, NO_RESOLVE, TASK, FilterValues, list_options
 from swarmlet.cli.common.output import print_objects
+from swarmlet.cli.common.services import get_service
 from swarmlet.cli.errors import UsageError
 from swarmlet.client.api import encode_filters
 from swarmlet.client.typed import ask
 from swarmlet.model.api.grants import Changes
 from swarmlet.model.api.services import RESTART_TASK
+from swarmlet.model.stack_dialect import service_command
 
 
 @click.command(epilog=example("swarmlet task ls", "swarmlet task ls -f desired-state=running"))
@@ -35,9 +37,10 @@ def restart(app: App, task: tuple[str, ...]) -> None:
     def restart_task(name: str) -> None:
         latest = task_lookup.find_latest_task(app, name)
         if "." not in name and not latest.id.startswith(name):
+            restart_all = service_command(get_service(app, name).spec, "update --force")
             raise UsageError(
                 f"{name} is a service, not one of its tasks",
-                advice=f"swarmlet service update --force {name} replaces all of them",
+                advice=f"{restart_all} replaces all of them",
             )
         ask(app.client, RESTART_TASK, id=latest.id)
         app.out(name)

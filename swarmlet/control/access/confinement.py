@@ -11,6 +11,7 @@ from swarmlet.model.access.grants import ALIAS, MANAGERS, OPEN_HOST
 from swarmlet.model.constraints import node_matches
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.specs import Role, ServiceSpec, stack_of
+from swarmlet.model.stack_dialect import service_command
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.state import ingress, volumes
 from swarmlet.state.access import enforced_attachments, grants_of, is_by_deployer, lost_aliases
@@ -136,5 +137,5 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
     if service.id in view.confined and ingress.is_attached(view, service):
         yield (
             f"{name} shares the network ingress with other stacks until its tasks are replaced "
-            f"(swarmlet service update --force {name})"
+            f"({service_command(service.spec, 'update --force')})"
         )

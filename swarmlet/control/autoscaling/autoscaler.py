@@ -19,6 +19,7 @@ from swarmlet.control.traffic import TrafficTable
 from swarmlet.model import capabilities
 from swarmlet.model.autoscaling import (
     MAX_REPLICAS,
+    PAUSED,
     MetricSummary,
     ReplayStep,
     ScalingLimit,
@@ -30,6 +31,7 @@ from swarmlet.model.autoscaling import (
 from swarmlet.model.dashboard import PAST_STEP
 from swarmlet.model.objects import ScalingStatus, Service
 from swarmlet.model.quantities import format_bytes, format_duration
+from swarmlet.model.stack_dialect import change_advice, label_change
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant, format_time
 from swarmlet.state.commands import ScaleService
@@ -471,7 +473,8 @@ def scaling_notes(view: StoreView, service: Service) -> Iterator[str]:
         command = f"swarmlet service scale {service.spec.name}={policy.minimum}"
         yield f"stopped by hand; to resume: {command}"
     elif policy.paused:
-        yield f"paused; to resume: swarmlet service update --no-scale-paused {service.spec.name}"
+        resume = change_advice(service.spec, label_change({PAUSED: "false"}))
+        yield f"paused; to resume: {resume}"
     elif status.manual:
         verb = "shrink" if status.manual > 0 else "grow"
         since = format_time(status.manual_at)

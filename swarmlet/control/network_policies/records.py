@@ -27,6 +27,7 @@ from swarmlet.model.objects import Service
 from swarmlet.model.paths import name_some
 from swarmlet.model.sidecars import is_sidecar, main_name
 from swarmlet.model.specs import ServiceSpec, stack_of
+from swarmlet.model.stack_dialect import service_command
 from swarmlet.state.access import enforced_spec, grants_of, has_deployer
 from swarmlet.state.lookup import older_node_names
 from swarmlet.state.sidecars import main_of, sidecars_of
@@ -281,7 +282,7 @@ def gaps(view: StoreView, service: Service) -> Iterator[str]:
     if count:
         yield (
             f"the policy does not hold for {count} of the tasks of {name}, which are in no overlay "
-            f"network, until an update replaces them (swarmlet service update --force {name})"
+            f"network, until an update replaces them ({service_command(spec, 'update --force')})"
         )
     yield from _older_release_gaps(view, name)
 

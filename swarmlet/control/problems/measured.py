@@ -30,7 +30,7 @@ from swarmlet.model.problems import (
 from swarmlet.model.publish_addresses import OVERRIDE
 from swarmlet.model.quantities import format_age, format_bytes
 from swarmlet.model.specs import Role, stack_of
-from swarmlet.model.stack_dialect import change_advice
+from swarmlet.model.stack_dialect import Change, change_advice, label_change
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.runtime.plain_text import one_line
 from swarmlet.state.stopping import is_stopped
@@ -56,6 +56,12 @@ _ERROR_CAUSES: Final = (ProblemKind.SERVICE_UNHEALTHY, ProblemKind.ROUTE_UNSERVE
 
 #: The faults that a full disk explains.
 _WRITES: Final = (Fault.STATE_FILES, Fault.AUDIT_LOG)
+
+_LIMIT_LOG: Final = Change(
+    "--log-driver json-file --log-opt max-size=10m",
+    "set logging: {driver: json-file, options: {max-size: 10m}}",
+)
+_RAISE_LIMIT: Final = Change("--limit-memory SIZE", "set a higher mem_limit")
 
 
 def disk_problem(
@@ -124,11 +130,7 @@ def log_problems(
                 f"{format_age(left)}"
             )
             problem = service_problem(ProblemKind.LOG_UNLIMITED, service, reason)
-            advice = change_advice(
-                service.spec,
-                "--log-driver json-file --log-opt max-size=10m",
-                "logging: {driver: json-file, options: {max-size: 10m}}",
-            )
+            advice = change_advice(service.spec, _LIMIT_LOG)
             yield replace(problem, id=ident, node_ids=(node.id,), advice=advice)
 
 
@@ -150,7 +152,7 @@ def memory_problems(
             reason = f"{slot_name(task)} {cause}; its main process still runs"
             problem = service_problem(ProblemKind.OUT_OF_MEMORY, service, reason, at)
             # Another task may have taken the memory, and a limit would only harm this one more.
-            advice = change_advice(service.spec, "--limit-memory SIZE", "a higher mem_limit")
+            advice = change_advice(service.spec, _RAISE_LIMIT)
             yield replace(problem, advice=advice if limit else "swarmlet stats --since 1h")
 
 
@@ -173,7 +175,8 @@ def port_problem(service: Service, hosts: Collection[HostListeners]) -> ClusterP
         return None
     problem = service_problem(ProblemKind.PORT_TAKEN, service, "; ".join(map(str, conflicts)))
     taken = {(conflict.protocol, conflict.port) for conflict in conflicts}
-    advice = f"to give it back: {_how_to_give_back(service, taken)}; {problem.advice}"
+    keep = change_advice(service.spec, label_change({OVERRIDE: "true"}))
+    advice = f"to give it back: {_how_to_give_back(service, taken)}; to keep it: {keep}"
     return replace(problem, advice=advice)
 
 

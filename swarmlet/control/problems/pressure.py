@@ -10,12 +10,12 @@ from swarmlet.model.objects import Node
 from swarmlet.model.paths import name_some
 from swarmlet.model.pressure import Shortage, Supply, SupplyHolder
 from swarmlet.model.problems import SHORTAGE_KINDS, ClusterProblem, ProblemKind, Severity
-from swarmlet.model.stack_dialect import change_advice
+from swarmlet.model.stack_dialect import Change, change_advice
 from swarmlet.state.store import StoreView
 
 _LIMITS: Final = {
-    Supply.MEMORY: ("--limit-memory SIZE", "mem_limit"),
-    Supply.PROCESSES: ("--limit-pids COUNT", "pids_limit"),
+    Supply.MEMORY: Change("--limit-memory SIZE", "set mem_limit"),
+    Supply.PROCESSES: Change("--limit-pids COUNT", "set pids_limit"),
 }
 
 
@@ -50,7 +50,7 @@ def _problem(view: StoreView, node: Node, shortage: Shortage) -> ClusterProblem:
     if supply.is_on_disk:
         advice = f"swarmlet system df -v {name}"
     elif culprit and (service := view.service_by_name(culprit.service)):
-        advice = change_advice(service.spec, *_LIMITS[supply])
+        advice = change_advice(service.spec, _LIMITS[supply])
     else:
         advice = "swarmlet stats --since 1h"
     return replace(problem, headline=headline, advice=advice, severity=_severity(shortage))

@@ -6,7 +6,7 @@ What was asked for and does not work is a problem (:mod:`.listing`), and is not 
 import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -18,12 +18,20 @@ from swarmlet.model import budgets
 from swarmlet.model.access.grants import command_to_allow_managers
 from swarmlet.model.access.roles import Caller
 from swarmlet.model.api.anonymous_files import AnonymousFiles, LooseJournal
+from swarmlet.model.labels import Label
 from swarmlet.model.notifications.receiver_urls import parse_receiver_url
 from swarmlet.model.notifications.records import NotificationReceiver
 from swarmlet.model.objects import Node, Service
 from swarmlet.model.paths import name_first
 from swarmlet.model.risks import ACCEPTED, Risk, RiskKind, accepting_selectors
 from swarmlet.model.specs import Mount, Role, stack_of
+from swarmlet.model.stack_dialect import (
+    Change,
+    change_advice,
+    constraint_removal,
+    file_advice,
+    label_change,
+)
 from swarmlet.model.volumes import labels
 from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.databases import looks_like_postgres
@@ -180,19 +188,21 @@ def _named(names: Sequence[str], one: str, several: str) -> str:
     return f"volumes {name_first(names, _NAMED)} {several}"
 
 
-def _update(service: Service, options: str) -> str:
-    command = f"swarmlet service update {options} {service.spec.name}"
+def _update(service: Service, change: Change) -> str:
+    if advice := file_advice(service.spec, change.edit):
+        return advice
+    command = change_advice(service.spec, change)
     if stack_of(service.spec):  # the next deployment undoes a change by hand
         return f"run this, and make the same change in the stack's file: {command}"
     return command
 
 
-def _with_policy(view: StoreView, data: _Data, options: str) -> str:
-    """Add a volume's present policy to suggested ``service update`` options, if it is implicit."""
+def _with_policy(view: StoreView, data: _Data, values: dict[Label[Any], str]) -> Change:
+    """The change that sets these labels, and the volume's present policy if it is implicit."""
     if labels.POLICY.name in data.labels:
-        return options
+        return label_change(values)
     # Any setting ends the default policy, and the next drain would stop the service.
-    return f"{labels.POLICY.flag} {volumes.group_policy(view, data.group)} {options}"
+    return label_change({labels.POLICY: volumes.group_policy(view, data.group)} | values)
 
 
 # --- backups --------------------------------------------------------------------------------------
@@ -243,7 +253,7 @@ def _backup_advice(view: StoreView, data: _Data, *, is_admin: bool) -> str:
     if labels.REPOSITORY.name not in data.labels:
         return _ENABLE_BACKUPS if is_admin else f"ask an admin for {_ENABLE_BACKUPS}"
     if labels.SCHEDULE.name not in data.labels:
-        return _update(data.owners[0], f"{labels.SCHEDULE.flag} @daily")
+        return _update(data.owners[0], label_change({labels.SCHEDULE: "@daily"}))
     if is_admin and view.cluster_backups:
         return _BACK_UP_ALL
     return f"swarmlet volume backup {data.group.id}"
@@ -293,11 +303,11 @@ def _share_of_pause_limit(view: StoreView, data: _Data) -> float:
 
 def _pause_advice(view: StoreView, data: _Data) -> str:
     # A command that the service has already may be no dump, so the user always has to name one.
-    options = _with_policy(view, data, f"{labels.COMMAND.flag} DUMP --no-backup-pause")
+    change = _with_policy(view, data, {labels.COMMAND: "DUMP", labels.PAUSE: "false"})
     if len(data.owners) == 1:
-        update = _update(data.owners[0], options)
+        update = _update(data.owners[0], change)
     else:  # only the user knows which of them is the database
-        update = f"swarmlet service update {options} SERVICE"
+        update = change_advice(replace(data.owners[0].spec, name="SERVICE"), change)
     return (
         f"keep the volumes of {node_name(view, data.group.primary)} on XFS or btrfs, or let a "
         f"command write a dump into the volume, and load that by hand after a loss: {update}"
@@ -401,14 +411,15 @@ def _copy_advice(view: StoreView, single: Sequence[_Data]) -> str:
         choice = _set_copies(view, data, 1)
         return f"only backups help a service that needs its node's folders; to accept it: {choice}"
     if pins and len(view.nodes()) > 1:
-        return _update(owner, f"--constraint-rm {shlex.quote(pins[0])}")
+        return _update(owner, constraint_removal(pins[0]))
     return "a second node that suits the service, with swarmlet node add USER@HOST"
 
 
 def _set_copies(view: StoreView, data: _Data, copies: int) -> str:
+    values: dict[Label[Any], str] = {labels.COPIES: str(copies)}
     if copies > 1 and (postgres := _postgres_of(data)):
-        return _update(postgres, f"{labels.DATABASE.flag} postgres {labels.COPIES.flag} {copies}")
-    return _update(data.owners[0], _with_policy(view, data, f"{labels.COPIES.flag} {copies}"))
+        return _update(postgres, label_change({labels.DATABASE: "postgres"} | values))
+    return _update(data.owners[0], _with_policy(view, data, values))
 
 
 def _could_have_copy(view: StoreView, data: _Data, node: Node) -> bool:
@@ -464,12 +475,12 @@ def _managing_advice(view: StoreView, found: Sequence[tuple[Service, Mount]]) ->
         is_own = mount.source in labels.exclusive_sources(service.spec)
         is_shared = service.spec.is_global or view.volumes.get(mount.source) is not None
         if is_own and not is_shared and labels.is_stable(mount.source):
-            return _update(service, f"{labels.POLICY.flag} stay")
+            return _update(service, label_change({labels.POLICY: "stay"}))
     advice = "keep it in a named volume of a service with one replica"
     service, _ = found[0]
     if volumes.policy_of(view, service) or view.volumes.related(service.id):
         return advice  # to opt out would also end the backups of its managed volumes
-    opt_out = _update(service, f"{labels.REPOSITORY.flag} {labels.NO_BACKUP}")
+    opt_out = _update(service, label_change({labels.REPOSITORY: labels.NO_BACKUP}))
     return f"{advice}; if it needs no backup: {opt_out}"
 
 

@@ -47,6 +47,7 @@ from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import CRASH_LOOP, RESTART_CAUSES, ServiceState, SlotProblemCause
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
+from swarmlet.model.stack_dialect import service_command
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.records import OperationKind
@@ -732,7 +733,7 @@ def _way_out_of_pause(view: StoreView, service: Service) -> str:
     # A rollback of this service alone would put two databases on the same files.
     if writers and stack_of(holder.service.spec) == stack:
         return advised_command(view, stack, "rollback")
-    return f"swarmlet service stop {holder.service.spec.name} && {rollback}"
+    return f"{service_command(holder.service.spec, 'stop')} && {rollback}"
 
 
 def _with_failure(reason: str, health: ServiceHealth) -> str:

@@ -1,6 +1,5 @@
 """Decides which services a recovery may start now, and what a person must still do."""
 
-import shlex
 from collections.abc import Iterator
 
 from msgspec.structs import replace
@@ -19,6 +18,7 @@ from swarmlet.model.problems import ClusterProblem, ProblemKind
 from swarmlet.model.recovery import Chore, Recovery, VolumeGap
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import Role, stack_of
+from swarmlet.model.stack_dialect import change_advice, constraint_removal
 from swarmlet.model.volumes.records import OperationKind, VolumeGroup
 from swarmlet.state.lookup import node_name
 from swarmlet.state.stopping import held_services, is_held, is_stopped_since_loss
@@ -172,16 +172,16 @@ def _placement_chores(view: StoreView, recovery: Recovery, service: Service) -> 
     unmet = [rule for rule in rules if not any(node_matches((rule,), n) for n in view.nodes())]
     for rule in unmet:
         text = f"no node meets the constraint {rule} of service {name}"
-        yield Chore(text=text, advice=_constraint_advice(recovery, name, rule), service=name)
+        yield Chore(text=text, advice=_constraint_advice(recovery, service, rule), service=name)
     if not unmet:
         text = f"no node meets the constraints, the platform and the grants of service {name}"
         advice = f"add a machine that does, or change it; see swarmlet service inspect {name}"
         yield Chore(text=text, advice=advice, service=name)
 
 
-def _constraint_advice(recovery: Recovery, service: str, rule: str) -> str:
+def _constraint_advice(recovery: Recovery, service: Service, rule: str) -> str:
     constraint = parse_constraint(rule)
-    removal = f"swarmlet service update --constraint-rm {shlex.quote(rule)} {service}"
+    removal = change_advice(service.spec, constraint_removal(rule))
     if isinstance(constraint, Constraint) and constraint.equal:
         value = constraint.value
         if label := FORMER_LABELS.get(constraint.key):

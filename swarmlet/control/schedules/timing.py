@@ -21,6 +21,7 @@ from swarmlet.model.schedules import labels as schedules
 from swarmlet.model.schedules.labels import SchedulePolicy, schedule_policy
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleStatus
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_dialect import change_advice, file_advice, label_change, service_command
 from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, PutService, SetUpdateStatus, UpdateSchedule
@@ -118,7 +119,8 @@ class SchedulePlan:
         """Start a run outside the schedule. Raises FailedPrecondition if it may not overlap."""
         name = self._service.spec.name
         if self._is_stopped:
-            raise FailedPrecondition(f"{name} is stopped", advice=f"swarmlet service start {name}")
+            start = service_command(self._service.spec, "start")
+            raise FailedPrecondition(f"{name} is stopped", advice=start)
         if self._is_blocked():
             raise FailedPrecondition(
                 f"{name} is still running, and its overlap policy is {self._policy.overlap}",
@@ -352,10 +354,12 @@ def _next_run_notes(
 def _describe_suspension(spec: ServiceSpec, policy: SchedulePolicy) -> tuple[str, str]:
     """Why a job is suspended, and the command that resumes it."""
     if schedules.SUSPEND.read(spec.labels):
-        command = f"swarmlet service update --no-schedule-suspend {spec.name}"
+        command = change_advice(spec, label_change({schedules.SUSPEND: "false"}))
         return f"suspended by its label {schedules.SUSPEND.name}", command
     if policy.suspended:
-        return "suspended because it has 0 replicas", f"swarmlet service scale {spec.name}=1"
+        in_file = file_advice(spec, "set deploy: {replicas: 1}")
+        command = in_file or f"swarmlet service scale {spec.name}=1"
+        return "suspended because it has 0 replicas", command
     return "suspended", f"swarmlet job resume {spec.name}"
 
 

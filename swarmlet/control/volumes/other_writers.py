@@ -14,6 +14,7 @@ from swarmlet.model.access.roles import Caller
 from swarmlet.model.objects import Service, Task
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec, stack_of
+from swarmlet.model.stack_dialect import service_command
 from swarmlet.model.volumes import writers
 from swarmlet.model.volumes.default_policy import is_single, most_replicas
 from swarmlet.model.volumes.labels import exclusive_sources, is_opted_out
@@ -39,7 +40,7 @@ class Holder(NamedTuple):
 
     @property
     def advice(self) -> str:
-        return f"first run swarmlet service stop {self.service.spec.name}"
+        return f"first run {service_command(self.service.spec, 'stop')}"
 
 
 def writes(task: Task, name: str) -> bool:

@@ -10,6 +10,7 @@ from swarmlet.model.cron import CronSchedule
 from swarmlet.model.objects import HostShutdown, Node, Secret, TaskState
 from swarmlet.model.paths import name_first
 from swarmlet.model.quantities import format_age, format_duration
+from swarmlet.model.stack_dialect import change_advice, label_change
 from swarmlet.model.volumes import labels, unpaused
 from swarmlet.model.volumes.anchors import is_anchor
 from swarmlet.model.volumes.records import OperationKind as Kind
@@ -387,7 +388,7 @@ def _lost_primary_advice(view: StoreView, group: VolumeGroup) -> str:
         advice = f"{note}; {advice}"  # a user must know that waiting may drop writes too
     if group.by_default and not _is_rebooting(view, group):
         for service in settings.services_of(view, group)[:1]:
-            command = f"swarmlet service update {labels.POLICY.flag} none {service.spec.name}"
+            command = change_advice(service.spec, label_change({labels.POLICY: "none"}))
             advice += f"; if it is only a cache, and need never be waited for: {command}"
     return advice
 

@@ -22,6 +22,7 @@ from swarmlet.model.api_routes import Nothing
 from swarmlet.model.objects import Service
 from swarmlet.model.schedules.labels import SchedulePolicy, schedule_policy
 from swarmlet.model.schedules.runs import JobRun, RunState, ScheduleStatus
+from swarmlet.model.stack_dialect import recreate_advice
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.state.lookup import find_service
 from swarmlet.state.stopping import is_stopped
@@ -98,7 +99,7 @@ def _find_job(view: StoreView, reference: str) -> tuple[Service, SchedulePolicy]
     if policy is None:
         raise FailedPrecondition(
             f"service {name} has no schedule",
-            advice=f"to run it again: swarmlet service update --force {name}",
+            advice=f"to run it again: {recreate_advice(service.spec)}",
         )
     if reason := schedules.inactive_reason(view, policy):
         raise FailedPrecondition(f"{name}: {reason}")

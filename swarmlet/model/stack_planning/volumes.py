@@ -9,6 +9,7 @@ from swarmlet.model.defaults import update_policy
 from swarmlet.model.dependencies import reachable
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.stack_dialect import service_command
 from swarmlet.model.stack_planning.running import Claim, RunningStack, WantedState
 from swarmlet.model.stack_plans import StepAction
 from swarmlet.model.volumes import writers
@@ -91,7 +92,7 @@ def _passed(before: Mapping[str, ServiceSpec], after: Mapping[str, ServiceSpec])
 
     for giver, taker, volume in passed:
         is_forbidden = writers.forbidden_volume(Writer.of(after[taker]), Writer.of(before[giver]))
-        advice = f"first run swarmlet service stop {giver}"
+        advice = f"first run {service_command(before[giver], 'stop')}"
         conflict = _conflict(taker, giver, volume)
         if taker not in reachable([giver], givers):
             yield Claim(taker, giver, conflict, advice, volume, is_binding=bool(is_forbidden))

@@ -150,7 +150,7 @@ def test_start_and_a_restart_during_a_paused_update_leave_running_tasks_alone(
     shop.run(
         "service update --image crashes:1 --update-order=start-first --health-cmd=check shop_web", 9
     )
-    assert "to go on: swarmlet compose up -d" in compose("restart", 1).err
+    assert "to go on: swarmlet compose -p shop up -d" in compose("restart", 1).err
     assert not has_edit()
     assert first["State"]["Running"]
 

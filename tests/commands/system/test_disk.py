@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from swarmlet.features.dashboard import disk_meter
 from swarmlet.model.access.roles import Caller, ClientRole
 from swarmlet.model.disks import DiskSpace
+from swarmlet.model.naming import AS_COMPOSE_LABEL, STACK_LABEL
 from swarmlet.model.volumes.requests import ASIDE_LABEL, SNAPSHOTS
 
 from tests.commands.outages import refusing, silence, take_down
@@ -214,6 +215,13 @@ def test_verbose_df_says_how_to_free_space_and_does_not_call_the_engines_df(clus
     assert not filled.engine.count("/system/df")
     rows = cluster.ok("system", "df", "-v", "--format", "{{.Node}} {{.Kind}} {{.Bytes}}").out
     assert 0 < int(re.search(r"n2 state (\d+)", rows)[1]) < MIB
+
+
+def test_verbose_df_advises_a_compose_project_in_its_dialect(cluster, filled):
+    labels = f"--label-add {AS_COMPOSE_LABEL}=true --label-add {STACK_LABEL}=shop"
+    cluster.ok("service", "update", "-d", *labels.split(), "web")
+    said = cluster.ok("system", "df", "-v", "n2").err
+    assert "swarmlet compose -p shop up -d --force-recreate --no-deps web" in said
 
 
 def test_verbose_df_marks_incomplete_sizes_and_names_silent_nodes(cluster, cli, monkeypatch):

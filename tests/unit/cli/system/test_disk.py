@@ -99,11 +99,11 @@ def test_reclaimable_image_space_never_exceeds_the_size_of_all_layers():
 @pytest.mark.parametrize("kind", OwnerKind)
 def test_the_advice_for_freeing_disk_space_never_removes_a_services_volume(kind):
     owner = DiskOwner(kind=kind, name="data", services=("db",))
-    advice = how_to_free(owner, "w1")
+    advice = how_to_free(owner, "w1", {})
     assert bool(advice) == (kind not in {OwnerKind.STATE, OwnerKind.OTHER})
     assert ("volume rm" in advice) == (kind is OwnerKind.SET_ASIDE)
 
 
 def test_the_advice_to_remove_an_unused_copy_warns_that_it_removes_the_volume_too():
-    advice = how_to_free(DiskOwner(kind=OwnerKind.COPY, name="data"), "w1")
+    advice = how_to_free(DiskOwner(kind=OwnerKind.COPY, name="data"), "w1", {})
     assert advice == "swarmlet volume rm data, which also removes the volume itself"
