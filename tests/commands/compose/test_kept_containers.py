@@ -158,7 +158,9 @@ def test_anonymous_files_outlast_stop_and_start_but_neither_start_first_nor_a_ch
         assert running(shop)["Id"] == first
     compose("stop")
     write(shop, deploy=deploy, environment={"COLOUR": "blue"})
-    assert "has files at /db" in compose("up -d", 1).err
+    refusal = compose("up -d", 1).err
+    assert "has files at /db" in refusal
+    assert "swarmlet compose -p shop rm --stop web" in refusal
     shop.run("service update --env-add COLOUR=red shop_web")
     assert "has files at /db" in compose("start", 1).err
 
