@@ -4,7 +4,6 @@ A preview shares all tables with its source, and copies only those that it chang
 it must not be kept across an ``await``.
 """
 
-import copy
 from collections import ChainMap
 from collections.abc import Mapping
 
@@ -15,7 +14,7 @@ from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec, stack_of
 from swarmlet.state.access import is_bound_to_managers, own_grants
 from swarmlet.state.store import StoreView
-from swarmlet.state.tables import NameIndex
+from swarmlet.state.tables import NameIndex, copy_with
 
 
 class Preview(StoreView):
@@ -29,8 +28,7 @@ class Preview(StoreView):
         self._sidecars = dict(self._sidecars)
         self._tasks_by_node = dict(self._tasks_by_node)
         self.service_names = NameIndex(dict(self.service_names.owners))
-        self.grants = copy.copy(self.grants)
-        vars(self.grants).update(rows=dict(self.grants.rows))
+        self.grants = copy_with(self.grants, rows=dict(self.grants.rows))
         self._updated_tasks: dict[str, Task] = {}
         vars(self).update(_tasks=ChainMap(self._updated_tasks, self._tasks))
         #: The IDs of the services that were changed, created or removed.

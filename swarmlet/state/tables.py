@@ -1,5 +1,6 @@
 """The kinds of tables that the store declares, and which changes count as edits by users."""
 
+import copy
 from abc import ABC, abstractmethod
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from types import GenericAlias
@@ -13,8 +14,16 @@ from swarmlet.model.objects import Cluster, Config, Node, Secret, StoredImage, T
 from swarmlet.model.volumes.records import VolumeGroup, task_volumes
 from swarmlet.state import formats
 
+_T = TypeVar("_T")
 _V = TypeVar("_V")
 _S = TypeVar("_S", Secret, Config)
+
+
+def copy_with(table: _T, **attributes: object) -> _T:
+    """A shallow copy of a table with some attributes replaced, for a view that shows other rows."""
+    changed = copy.copy(table)
+    vars(changed).update(attributes)
+    return changed
 
 
 class Table(ABC):

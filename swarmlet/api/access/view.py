@@ -3,7 +3,6 @@
 Nothing is copied: each table and index is wrapped, and filters its rows when they are read.
 """
 
-import copy
 import secrets
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -38,7 +37,7 @@ from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.checks import RepositoryCheck
 from swarmlet.model.volumes.records import VolumeGroup
 from swarmlet.state.store import StoreView
-from swarmlet.state.tables import NamedTable, NameIndex, RouteTable
+from swarmlet.state.tables import NamedTable, NameIndex, RouteTable, copy_with
 
 _K = TypeVar("_K")
 _V = TypeVar("_V")
@@ -80,13 +79,6 @@ class _Filtered(Mapping[_K, _V], Generic[_K, _V]):
 
     def __len__(self) -> int:
         return sum(1 for _ in self)
-
-
-def _with(table: _T, **attributes: object) -> _T:
-    """A shallow copy of a table, with some attributes replaced."""
-    changed = copy.copy(table)
-    vars(changed).update(attributes)
-    return changed
 
 
 def _names(index: NameIndex, visible: Mapping[str, object]) -> NameIndex:
@@ -198,7 +190,7 @@ class ScopedView(StoreView):
             ),
         }
         keyed_tables = {
-            name: _with(vars(source)[name], rows=_Filtered(vars(source)[name].rows, show))
+            name: copy_with(vars(source)[name], rows=_Filtered(vars(source)[name].rows, show))
             for name, show in rules.items()
         }
         groups = _Filtered(vars(source.volumes)["_groups"], self._volume_group)
@@ -209,7 +201,7 @@ class ScopedView(StoreView):
             "network_names": _names(source.network_names, indexes["_networks"]),
             "secrets": self._files(source.secrets, grant_kinds.SECRET),
             "configs": self._files(source.configs, grant_kinds.CONFIG),
-            "volumes": _with(source.volumes, _groups=groups),
+            "volumes": copy_with(source.volumes, _groups=groups),
             "routes": self._routes(source.routes),
         }
 
@@ -218,7 +210,7 @@ class ScopedView(StoreView):
             return {path: row for path, row in paths.items() if self._sees_service(row[0])} or None
 
         routes = _Filtered(vars(table)["_routes"], self._row_of_service)
-        return _with(table, _routes=routes, _hosts=_Filtered(vars(table)["_hosts"], of_host))
+        return copy_with(table, _routes=routes, _hosts=_Filtered(vars(table)["_hosts"], of_host))
 
     def _certificate(self, host: str, row: HostCertificate) -> HostCertificate | None:
         if not (self._caller.sees_all_stacks or self.routes.of_host(host)):
@@ -329,7 +321,7 @@ class ScopedView(StoreView):
             return replace(file, data=b"") if self._hides_values else file
 
         objects = _Filtered(vars(table)["_objects"], show)
-        return _with(table, _objects=objects, names=_names(table.names, objects))
+        return copy_with(table, _objects=objects, names=_names(table.names, objects))
 
     def _deploys_with(self, config: Secret | Config) -> bool:
         """Whether a config is the stored ``.env`` of a stack that the caller may deploy."""
