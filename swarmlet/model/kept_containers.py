@@ -8,6 +8,8 @@ task takes over its predecessor's container (:mod:`swarmlet.control.kept_contain
 import hashlib
 from typing import Final
 
+from msgspec.structs import replace
+
 from swarmlet.model import host_access
 from swarmlet.model.access import viewer_socket
 from swarmlet.model.naming import AS_COMPOSE_LABEL
@@ -35,6 +37,12 @@ def recreations(spec: TaskSpec) -> int:
 def restart_step(spec: ServiceSpec) -> int:
     """What a restart adds to a service's ``ForceUpdate``."""
     return _RESTART if keeps_containers(spec) else 1
+
+
+def restarted(spec: ServiceSpec) -> ServiceSpec:
+    """The spec that gives a service new tasks, and changes none of its settings."""
+    forced = spec.task_template.force_update + restart_step(spec)
+    return replace(spec, task_template=replace(spec.task_template, force_update=forced))
 
 
 def latest_force_update(first: TaskSpec, second: TaskSpec) -> int:

@@ -30,7 +30,7 @@ from swarmlet.model.api.services import NoRefusal, StartQuery
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.ids import generate_name
 from swarmlet.model.json_types import Json
-from swarmlet.model.kept_containers import restart_step
+from swarmlet.model.kept_containers import restarted
 from swarmlet.model.networks import NODE_LOCAL
 from swarmlet.model.notices import WriteReply, texts_of
 from swarmlet.model.objects import Author, JobStatus, Service
@@ -215,10 +215,7 @@ async def restart_service(call: ApiCall) -> None:
     async def write() -> None:
         service = find_service(await fresh_view(call), call.params["id"])
         policy.require_changeable(call, service)
-        template = service.spec.task_template
-        forced = template.force_update + restart_step(service.spec)
-        spec = replace(service.spec, task_template=replace(template, force_update=forced))
-        admitted = await admission.admit(call, spec, service, is_restored=True)
+        admitted = await admission.admit(call, restarted(service.spec), service, is_restored=True)
         changed = with_new_spec(service, admitted.spec, call.backend.view(), call.backend.now())
         command = PutService(service=changed, expect=service.version, author=author)
         await policy.put_service(call, command)

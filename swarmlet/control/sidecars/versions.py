@@ -15,7 +15,7 @@ from swarmlet.control.outcomes.updates import is_too_many
 from swarmlet.control.releases.status import steps_of
 from swarmlet.model import capabilities
 from swarmlet.model.deployment_states import DeploymentState
-from swarmlet.model.kept_containers import restart_step
+from swarmlet.model.kept_containers import restarted
 from swarmlet.model.objects import THE_CLUSTER, Service, Task
 from swarmlet.model.sidecars import is_companion
 from swarmlet.model.specs import decode_spec, stack_of
@@ -78,9 +78,7 @@ def needs_new_groups(view: StoreView, sidecar: Service, main: Service) -> bool:
 
 def replace_groups(view: StoreView, sidecar: Service, main: Service, now: Instant) -> PutService:
     """The command that replaces the tasks of a main service, as a restart does."""
-    template = main.spec.task_template
-    template = replace(template, force_update=template.force_update + restart_step(main.spec))
-    new = updater.with_new_spec(main, replace(main.spec, task_template=template), view, now)
+    new = updater.with_new_spec(main, restarted(main.spec), view, now)
     reason = f"its sidecar {sidecar.spec.name} has changed"
     return PutService(service=new, expect=main.version, author=THE_CLUSTER, reason=reason)
 

@@ -21,7 +21,7 @@ from swarmlet.model.api.work import LIST_WORK, Work, WorkQuery
 from swarmlet.model.api_routes import Nothing, read_reply
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.json_types import Json
-from swarmlet.model.kept_containers import restart_step
+from swarmlet.model.kept_containers import restarted
 from swarmlet.model.notices import WriteReply
 from swarmlet.model.quantities import quote_input
 from swarmlet.model.releases import PROMOTE
@@ -157,8 +157,7 @@ async def _update_service(api: LocalApi, request: ActionRequest) -> list[str]:
         spec["Labels"] = {**service.spec.labels, PROMOTE.name: "next"}
         stored = "The promotion is stored"
     elif request.action == "force":
-        forced = service.spec.task_template.force_update + restart_step(service.spec)
-        spec["TaskTemplate"]["ForceUpdate"] = forced
+        spec["TaskTemplate"]["ForceUpdate"] = restarted(service.spec).task_template.force_update
         stored = "The restart is stored"
     else:
         stored = _set_replicas(spec, request.value.strip())

@@ -337,6 +337,15 @@ async def test_scaling_shows_its_command_and_is_recorded_under_the_client(browse
     assert backend.store.histories[ids["shop_web"]][-1].author.client == "ci"
 
 
+async def test_a_restart_changes_only_the_counter_of_a_service(browser, backend, ids):
+    await browser.log_in(DEPLOYER)
+    before = backend.store.service(ids["shop_web"])
+    request = {"action": "force", "target": before.id, "version": before.written}
+    assert (await browser.call("act", **request)).status == 200
+    after = backend.store.service(before.id).spec.task_template
+    assert after == msgspec.structs.replace(before.spec.task_template, force_update=1)
+
+
 async def test_the_page_and_its_dialogs_name_the_cluster(browser, api, ids):
     swarm = (await ask(api, "GET", "/swarm")).json
     path = f"/swarm/update?version={swarm['Version']['Index']}"
