@@ -12,7 +12,7 @@ from swarmlet.control.autoscaling.edits import edited_spec
 from swarmlet.control.images import logins
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.errors import AlreadyExists, InvalidInput, NotAllowed, NotFound
-from swarmlet.model.kept_containers import latest_force_update, restart_step
+from swarmlet.model.kept_containers import latest_force_update, restarted
 from swarmlet.model.objects import Service, TaskState
 from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.schedules.labels import is_unscheduled_job
@@ -111,22 +111,21 @@ def _next_spec(view: StoreView, plan: Plan, step: PlanStep, old: Service) -> Ser
         return None  # a plan with another version of the job has waited for its end
     if not step.writes:
         reruns = step.starts and step.reruns_if_ended and _has_ended(view, old)
-        return _restarted(old.spec) if reruns else None
+        return _restarted_at_once(old.spec) if reruns else None
     spec = decode_spec(step.spec)
     is_outdated = plan.kind is not PlanKind.DEPLOYMENT and old.written > plan.began_index
     if spec is None or is_outdated:
-        return _restarted(old.spec)  # a restart must not undo what somebody has written since
+        # A restart must not undo what somebody has written since.
+        return _restarted_at_once(old.spec)
     # A counter that went back would replace the tasks that somebody has just restarted.
     forced = latest_force_update(spec.task_template, old.spec.task_template)
     return replace(spec, task_template=replace(spec.task_template, force_update=forced))
 
 
-def _restarted(spec: ServiceSpec) -> ServiceSpec:
-    forced = spec.task_template.force_update + restart_step(spec)
-    template = replace(spec.task_template, force_update=forced)
+def _restarted_at_once(spec: ServiceSpec) -> ServiceSpec:
     # The version is the same, so no canary need prove it, or wait for a promotion.
     promotion = {PROMOTE.name: "full"} if STEPS.name in spec.labels else {}
-    return replace(spec, task_template=template, labels=spec.labels | promotion)
+    return replace(restarted(spec), labels=spec.labels | promotion)
 
 
 def _has_ended(view: StoreView, service: Service) -> bool:
