@@ -2,7 +2,7 @@
 
 The header is JSON with the format, the writer's version, the time and the key's salt, and is
 authenticated with the rest. The key is derived from a passphrase with scrypt, which makes guessing
-expensive (docs/design/security.md).
+expensive.
 """
 
 import base64

@@ -287,6 +287,7 @@ async def _roll_back(call: ApiCall, body: RollbackBody) -> RollbackPlan:
         target = default_target(view, stack)
     if target or not body.dry_run:
         rollback.require_version(view, stack, target)
+    # Another rollback would start the services before their data is back.
     if (running := returning(view, stack)) and (body.with_data or not body.dry_run):
         return _under_way(stack, running, target)
     data, point = admit_return(call, target) if body.with_data else (None, None)
