@@ -1,7 +1,9 @@
 """Shared pytest hooks and fixtures, and the Hypothesis profiles (``HYPOTHESIS_PROFILE``)."""
 
 import fcntl
+import functools
 import gc
+import hashlib
 import os
 import shutil
 import signal
@@ -37,6 +39,9 @@ os.environ["SWARMLET_DEFAULT_ACME_DIRECTORY"] = "internal"
 
 # The report of a failed test then shows what a daemon would have logged.
 log.LOGGER.setLevel("INFO")
+
+# A deployment names its secrets by scrypt, at 40 ms each. Most tests have the same few secrets.
+hashlib.scrypt = functools.cache(hashlib.scrypt)
 
 # Modules and collected tests are millions of objects that never become garbage.
 gc.set_threshold(20_000)

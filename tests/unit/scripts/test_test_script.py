@@ -75,6 +75,7 @@ def run_script(checkout: Path, *options: str, user: int = 1000, status: int = 0)
         "PRETENDED_USER": str(user),
         "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
         "PYTEST_PLUGINS": "xdist.plugin",
+        "PYTEST_DEBUG_TEMPROOT": str(checkout),  # or it would clear away the files of other runs
         "SWARMLET_PLAYGROUND_DIR": str(checkout),  # so that it mounts nothing
     }
     command = [checkout / "scripts/test", "-n0", *options]

@@ -15,8 +15,6 @@ from swarmlet.model.objects import TaskState
 from swarmlet.model.specs import ContainerSpec, Mount, TaskSpec
 from swarmlet.rpc.core.messages import Assignment
 
-pytestmark = pytest.mark.usefixtures("autojump_clock")
-
 
 def task_with(image):
     mount = Mount(type="volume", source="data", target="/pg")
@@ -89,8 +87,7 @@ async def test_an_image_that_fails_on_a_sample_of_the_running_version_is_refused
     assert (refusal.version, refusal.servers) == ("15", {"18"})
 
 
-async def test_a_search_for_servers_that_has_not_ended_refuses_no_update(trial, monkeypatch):
-    monkeypatch.setattr("swarmlet.agent.volumes.version_trial.STEP_TIMEOUT", 0.5)
+async def test_a_search_for_servers_that_has_not_ended_refuses_no_update(trial, autojump_clock):
     trial.steps["servers"] = (b"postgres (PostgreSQL) 18.1\n", None)
     assert await trial.refusal() is None
 
