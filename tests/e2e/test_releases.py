@@ -65,7 +65,9 @@ def test_a_canary_keeps_its_traffic_share_through_failures_until_it_is_promoted(
 
     web.playground.stop_daemon("m1", kill=True)
     web.engine(old["Host"], "kill", old["Id"])
-    assert probe(web, 20)["2"] < 25
+    with ThreadPoolExecutor(10) as pool:  # each request to the dead task may wait for its timeout
+        answers = sum(pool.map(partial(probe, web), [2] * 10), Counter())
+    assert answers["2"] < 25
     web.playground.start_daemon("m1")
     eventually(
         lambda: all(probe(web, 20, (host,)).keys() == {"1", "2"} for host in web.hosts),
