@@ -10,6 +10,7 @@ import pytest
 from scripts.benchmarks import image
 from swarmlet.errors import FailedPrecondition
 
+from tests.cases import few_of
 from tests.e2e.cluster import HEALTH_INTERVAL, Cluster, eventually
 from tests.e2e.visitor import Visitors
 
@@ -129,7 +130,8 @@ def drained(cluster: Cluster) -> None:
 
 
 @pytest.mark.timeout(900)
-def test_no_request_is_lost_during_updates_scaling_and_drains(cluster):
+@pytest.mark.parametrize("changes", few_of(["tasks", "also networks and ports"], always=["tasks"]))
+def test_no_request_is_lost_during_updates_scaling_and_drains(cluster, changes):
     """Clients use every node and a task, with both kept-alive and new connections."""
     cluster.docker("m1", "network", "create", "-d", "overlay", "back")
     create(cluster, "client", "--network=front", "--constraint=node.hostname==m1", command=IDLE)
@@ -148,10 +150,11 @@ def test_no_request_is_lost_during_updates_scaling_and_drains(cluster):
         updated(cluster, "--force")
         scaled(cluster)
         drained(cluster)
-        updated(cluster, "--network-add=back")
-        updated(cluster, "--network-rm=back")
-        updated(cluster, "--publish-add=8090:9000")
-        updated(cluster, "--publish-rm=9000")
+        if changes != "tasks":
+            updated(cluster, "--network-add=back")
+            updated(cluster, "--network-rm=back")
+            updated(cluster, "--publish-add=8090:9000")
+            updated(cluster, "--publish-rm=9000")
     assert outer.failures == []
     assert inner.failures == []
     assert min(outer.answered, inner.answered) > 100

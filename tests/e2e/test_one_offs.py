@@ -309,6 +309,7 @@ def test_a_script_gets_the_log_and_the_status_of_a_detached_one_off_on_another_n
     assert one_offs(shop) == []
 
 
+@pytest.mark.release
 def test_a_script_copies_from_an_ended_one_off_until_it_removes_the_orphans(
     shop, compose, tmp_path
 ):

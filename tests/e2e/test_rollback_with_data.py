@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.cases import few_of
 from tests.e2e import database, postgres
 from tests.e2e.cluster import eventually
 from tests.e2e.test_compose_rehearse import START
@@ -94,7 +95,7 @@ def prepared(hosts, tmp_path_factory):
     return hosts
 
 
-@pytest.mark.parametrize("way", SETTINGS)
+@pytest.mark.parametrize("way", few_of(SETTINGS, always=["log"]))
 def test_deleted_rows_come_back_with_the_uploads_that_they_name(prepared, tmp_path, way):
     shop = Shop(prepared, tmp_path, way)
     shop.deploy("old", "create table if not exists pictures (name text)")

@@ -197,6 +197,7 @@ def deploy_again(lab, manager):
     assert tasks() == before
 
 
+@pytest.mark.release
 def test_import_to_other_machines_and_its_undo_keep_all_database_rows(lab):
     hosts, cluster = lab.hosts, lab.hosts.client("m2")
     lab.form("m2", "w2", 2377)

@@ -85,16 +85,28 @@ def practice_settings(capable):
     Playground.open(name).down()
 
 
+@pytest.mark.timeout(1800)
+def test_the_first_part_works_as_written(practice_settings, tmp_path):
+    _name, settings = practice_settings
+    _practice, folder, setup, secret, up, visit, *_ = read_steps()
+    follow([folder, setup, TOLERATE_LOAD, secret, up, visit], settings, tmp_path)
+
+
+@pytest.mark.release
 @pytest.mark.timeout(1800)  # 200 s alone, and several times that beside other tests
 def test_tutorial_works_as_written(practice_settings, tmp_path):
-    shutil.copytree(CHECKOUT / "examples/guestbook", tmp_path / "examples/guestbook")
     name, settings = practice_settings
     _practice, folder, setup, *others, backup, loss, recovery = read_steps()
     # The test is root already, and its playground has another name.
     own = loss.command.removeprefix("sudo ../../.venv/bin/")
     loss = Step(own.replace("--name practice", f"--name {name}"), [])
     steps = [folder, setup, TOLERATE_LOAD, *others, *AFTER_RELEASE, backup, loss, recovery]
-    steps += AT_THE_END
+    follow([*steps, *AT_THE_END], settings, tmp_path)
+
+
+def follow(steps, settings, tmp_path):
+    """Run the steps in one shell, and check their exit statuses and their output."""
+    shutil.copytree(CHECKOUT / "examples/guestbook", tmp_path / "examples/guestbook")
     script = settings + "set -o pipefail\n"
     for step in steps:
         status = 9 if "bad-release" in step.command else 0

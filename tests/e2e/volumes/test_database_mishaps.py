@@ -14,7 +14,7 @@ import pytest
 from tests.e2e import database
 from tests.e2e.cluster import eventually
 
-pytestmark = database.MARKS
+pytestmark = [pytest.mark.release, *database.MARKS]
 
 #: Managers and workers of its playground. The database runs only on workers.
 HOSTS = (1, 2)
