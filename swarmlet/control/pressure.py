@@ -13,7 +13,8 @@ from swarmlet.state.store import StoreView
 #: A task that its node has ended returns after the first rest, and then ever more slowly.
 FIRST_REST: Final = 10 * SECOND
 REST_FACTOR: Final = 3
-LONGEST_REST: Final = 270 * SECOND
+_REST_STEPS: Final = 4
+LONGEST_REST: Final = FIRST_REST * REST_FACTOR ** (_REST_STEPS - 1)
 
 #: Endings that lie further apart are separate events. A leak of weeks costs only the first rest.
 IN_A_ROW_WITHIN: Final = 3_600 * SECOND
@@ -35,6 +36,11 @@ def delay_after_endings(history: Sequence[Task], last: Task) -> Nanos:
     ended = (task for task in reversed(history) if task.status.state.ended)
     count = len(list(takewhile(is_recent_ending, ended)))
     return Nanos(min(FIRST_REST * REST_FACTOR ** max(count - 1, 0), LONGEST_REST))
+
+
+def endings_to_retain(newest_ended: Sequence[Task]) -> list[Task]:
+    """A slot's latest endings in a row, from which its rest, its node and its wait follow."""
+    return list(takewhile(lambda task: task.status.ended_for, newest_ended[:_REST_STEPS]))
 
 
 def last_placed(view: StoreView, task: Task) -> Task | None:
@@ -62,11 +68,15 @@ def ended_predecessor(view: StoreView, task: Task) -> Task | None:
     return None
 
 
-def reason_to_wait(view: StoreView, ended: Task) -> str:
-    """Why the successor of an ended task must wait; "" if it need not.
+def reason_to_wait(view: StoreView, task: Task, bound_to: str) -> str:
+    """Why a task must wait after its node has ended its predecessor; "" if it need not.
 
-    A disk stays full when its writer ends. The successor would take what was kept for the others.
+    A disk stays full when its writer ends. The successor would take what was kept for the others,
+    unless it is ``bound_to`` another node, to which its volume or its main task has moved.
     """
+    ended = ended_predecessor(view, task)
+    if ended is None or bound_to not in {"", ended.node_id}:
+        return ""
     supply = ended.status.ended_for
     node = view.node(ended.node_id)
     if node is None or not node.schedulable or supply is None:

@@ -7,7 +7,7 @@ receives its full set of assignments and stops all other tasks.
 from collections.abc import Iterable
 from typing import Final
 
-from swarmlet.control import kept_containers, restart, updater
+from swarmlet.control import kept_containers, pressure, restart, updater
 from swarmlet.control.decision import Decision, DirtyKey, build_decision, earlier
 from swarmlet.control.lost_nodes import may_resume
 from swarmlet.model.defaults import (
@@ -103,6 +103,7 @@ def _surplus_history(
     schedule = view.schedule(service.id)
     last_attempt = restart.newest_attempt(newest_first)
     needed_by_restart = _needed_by_restart(service, tasks)
+    endings = {task.id for task in pressure.endings_to_retain(newest_first)}
     has_container = kept_containers.holder(service, tasks)
     wake_at: Instant | None = None
     for index, task in enumerate(newest_first):
@@ -129,6 +130,8 @@ def _surplus_history(
             continue
         if task is has_container:
             continue  # its container would go with it, and the slot's next task would get a new one
+        if schedule is None and task.id in endings:
+            continue  # a runaway task would return at once, also to the disk that it has filled
         if keep is None or index < keep:
             continue
         # The rate limit counts the latest starts. Without them, a task that crashes at once and

@@ -283,7 +283,7 @@ class _SchedulingPass:
             data_node = data_node or self._held_slots.get((task.service_id, task.slot), "")
             ended = pressure.ended_predecessor(self._view, task)
             if ended and not wait:
-                wait = pressure.reason_to_wait(self._view, ended)
+                wait = pressure.reason_to_wait(self._view, task, task.node_id or data_node)
             if task.nominated_node:
                 is_allowed = not wait and (task.node_id or data_node) in {"", task.nominated_node}
                 with replacement.room_of_predecessor(self._view, self._nodes.loads, task):
@@ -393,7 +393,8 @@ class _SchedulingPass:
         load = self._nodes.loads.get(task.node_id)
         if main is None or load is None:
             return
-        if wait := room.wait_reason(self._view, main, task):
+        wait = room.wait_reason(self._view, main, task)
+        if wait := wait or pressure.reason_to_wait(self._view, task, task.node_id):
             self._refuse(task, wait)
         elif (reason := room.failed_filter(load, main, task)) is None:
             growth = room.growth(main, task)

@@ -20,6 +20,7 @@ from swarmlet.state.store import Store, StoreView
 
 from tests.commands.outages import restart_daemon, take_down
 from tests.sim.cluster import supplies
+from tests.sim.cluster.keeper import writer_spec
 from tests.sim.cluster.users import service_spec
 
 MIB = 1 << 20
@@ -134,8 +135,10 @@ def test_a_node_without_a_manager_ends_the_task(make_cluster):
     assert endings(cluster, "app")[0].status.ended_for is Supply.PROCESSES
 
 
-def test_an_ended_task_returns_ever_more_slowly_and_to_the_same_node(make_cluster):
+@pytest.mark.parametrize("history", [5, 0])
+def test_an_ended_task_returns_ever_more_slowly_and_to_the_same_node(make_cluster, history):
     cluster = make_cluster(workers=1)
+    cluster.ok("update", "--task-history-limit", history)
     limit(cluster, Supply.MEMORY, 400 * MIB, app=lambda seconds: seconds * 80 * MIB)
     cluster.create(service_spec("app", "serves:1"))
     home = tasks(cluster, "app")[0].node_id
@@ -190,6 +193,39 @@ def test_a_task_that_filled_its_kept_container_waits_until_the_disk_has_room(clu
     supplies.of(cluster.machines["n1"]).sizes[Supply.DISK] *= 100
     cluster.until(lambda: cluster.machines["n1"].engine.running("up"), 60)
     assert len(tasks(cluster, "db")) == 1
+
+
+def start_database_on_small_disk(cluster):
+    """Beside it, a service ``up`` would fill the disk within a minute."""
+    limit(cluster, Supply.DISK, 1000 * MIB, db=lambda _: 100 * MIB, up=lambda s: s * 20 * MIB)
+    cluster.create(with_volume("db", Args=["postgres", "-D", "/data"]))
+
+
+@pytest.mark.parametrize("options", [[], ["--sidecar-of=web"]], ids=["service", "sidecar"])
+def test_a_task_that_filled_a_disk_waits_for_room_also_without_a_history(cluster, options):
+    cluster.ok("update", "--task-history-limit", 0)
+    start_database_on_small_disk(cluster)
+    cluster.create(service_spec("web", "serves:1"))
+    cluster.ok(
+        "service", "create", "-d", "--name=up", "--mount=src=up,dst=/up", *options, "serves:1"
+    )
+    cluster.sleep(150)
+    machine = cluster.machines["n1"]
+    assert not machine.engine.running("up")
+    assert "waits for room there" in cluster.run("service", "why", "up").out
+    supplies.of(machine).sizes[Supply.DISK] *= 100
+    cluster.until(lambda: machine.engine.running("up"), 60)
+
+
+def test_a_task_that_filled_a_disk_follows_its_volume_although_that_disk_stays_full(make_cluster):
+    cluster = make_cluster(workers=1)
+    cluster.ok("node", "update", "--availability=pause", "n2")
+    start_database_on_small_disk(cluster)
+    cluster.create(writer_spec("up", "data", {"swarmlet.volumes.policy": "move"}))
+    cluster.until(lambda: endings(cluster, "up"), 60)
+    supplies.of(cluster.machines["n1"]).outside[Supply.DISK] = 870 * MIB
+    cluster.ok("node", "activate", "n2")
+    assert "service up runs again" in cluster.ok("volume", "move", "data", "n2").err
 
 
 def test_a_database_that_fills_its_disk_is_an_outage_and_runs_on(cluster):
