@@ -217,6 +217,27 @@ def test_a_task_that_filled_a_disk_waits_for_room_also_without_a_history(cluster
     cluster.until(lambda: machine.engine.running("up"), 60)
 
 
+def test_a_task_that_is_restarted_by_hand_on_the_disk_that_it_filled_is_ended_again(cluster):
+    start_database_on_small_disk(cluster)
+    cluster.create(with_volume("up"))
+    cluster.until(lambda: endings(cluster, "up"), 60)
+    own = supplies.of(cluster.machines["n1"])
+    own.appetites[Supply.DISK, "up"] = lambda seconds: seconds * MIB
+    cluster.ok("service", "update", "--detach", "--force", "up")
+    cluster.until(lambda: len(endings(cluster, "up")) == 2, 60)
+    assert not own.levels(on_disk=True)[0].is_exhausted
+
+
+def test_a_daemon_that_starts_on_a_full_disk_says_which_task_holds_it(cluster):
+    limit(cluster, Supply.DISK, 1000 * MIB, db=lambda _: 1000 * MIB)
+    cluster.create(with_volume("db"))
+    restart_daemon(cluster)
+    cluster.sleep(15)
+    out = cluster.run("status").out
+    assert "outage: node n1 is short of disk space" in out
+    assert "db.1 held 1000MiB" in out
+
+
 def test_a_task_that_filled_a_disk_follows_its_volume_although_that_disk_stays_full(make_cluster):
     cluster = make_cluster(workers=1)
     cluster.ok("node", "update", "--availability=pause", "n2")

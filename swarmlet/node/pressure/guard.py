@@ -302,10 +302,12 @@ class PressureGuard:
     def _observe(self, levels: Iterable[SupplyLevel], *, on_disk: bool) -> list[SupplyWatch]:
         """Take in the levels of the disks, or those of the kernel. Returns their watches."""
         seen = {}
+        running = {task.task_id for task, _ in self._worker.running()}
         for level in levels:
             key = level.supply, level.place
             seen[key] = self._watches.get(key) or SupplyWatch(level)
             seen[key].observe(level, trio.current_time())
+            seen[key].note_running(running)
         others = {key: w for key, w in self._watches.items() if key[0].is_on_disk != on_disk}
         self._watches = others | seen
         for watch in seen.values():

@@ -10,6 +10,7 @@ whether it takes seconds or weeks, while a large service has no growth once its 
 
 import math
 from collections.abc import Sequence
+from collections.abc import Set as AbstractSet
 from typing import Final, NamedTuple
 
 from swarmlet.model.pressure import Supply
@@ -106,12 +107,13 @@ class Holding(NamedTuple):
 
 
 class _Mark(NamedTuple):
-    """What a task held at a time, and what was in use outside the measured tasks."""
+    """What a task held at a time, what was in use outside the measured tasks, and what was free."""
 
     at: float
     amount: int
     lasting: int
     outside: int
+    free: int
 
 
 class _Growth(NamedTuple):
@@ -145,6 +147,7 @@ class SupplyWatch:
         self._measured_free = level.free
         self._measured_at = -math.inf
         self._moved_at = -math.inf
+        self._running: AbstractSet[str] = frozenset()
 
     @property
     def is_short(self) -> bool:
@@ -184,6 +187,16 @@ class SupplyWatch:
         return min(
             max(self.level.spare / _SCALES[self.level.supply].fast_use, shortest), SLOWEST_LOOK
         )
+
+    def note_running(self, task_ids: AbstractSet[str]) -> None:
+        """Have a short node measure a new task at once.
+
+        A daemon that starts learns of its tasks only after its first look, and would report that
+        no task holds anything.
+        """
+        if self.is_short and not task_ids <= self._running:
+            self._measured_at = -math.inf
+        self._running = task_ids
 
     def needs_holdings(self, now: float) -> bool:
         """Whether the tasks must be measured. While the level rests, they hold what they held."""
@@ -238,7 +251,7 @@ class SupplyWatch:
         return abs(self.level.free - self._measured_free) >= self.level.margin / 8
 
     def _with_mark(self, holding: Holding, now: float) -> list[_Mark]:
-        mark = _Mark(now, holding.amount, holding.lasting, self.outside)
+        mark = _Mark(now, holding.amount, holding.lasting, self.outside, self.level.free)
         marks = self._marks.get(holding.task_id)
         if marks is None:
             before = mark._replace(at=now - RESTING_LOOK, amount=holding.amount - holding.fresh)
@@ -262,12 +275,26 @@ class SupplyWatch:
             growth = holding.amount - max(start.amount, holding.reserved)
             # Else a task would pay for a program of the host, or for another node on this kernel.
             is_main_cause = growth >= self.outside - start.outside
-            if growth >= self.level.margin / 2 and is_main_cause:
+            if is_main_cause and self._is_large(growth, start):
                 lately = holding.amount - _mark_at(marks, now - span / 4).amount
                 goes_on = lately >= growth / 16 and not self._is_data_at_rest(holding)
                 freeable = growth - (holding.lasting - start.lasting)
                 found.append(_Growth(holding, growth, freeable, goes_on=goes_on))
         return found
+
+    def _is_large(self, growth: int, start: _Mark) -> bool:
+        """Whether a task's growth since a mark is enough to blame it.
+
+        A disk stays short when its writer ends. A writer that starts on it, as after a restart by
+        hand, would fill it before it had grown by half the margin. So it is enough there that the
+        disk has lost more than is left, mostly to this task.
+        """
+        level = self.level
+        if growth >= level.margin / 2:
+            return True
+        lost = start.free - level.free
+        has_room_to_save = level.supply.is_on_disk and not level.is_exhausted
+        return has_room_to_save and lost >= level.free and growth > lost / 2
 
     def _is_data_at_rest(self, holding: Holding) -> bool:
         """Whether a task with data has taken little of the room that its node has last lost.

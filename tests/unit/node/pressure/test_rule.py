@@ -190,3 +190,27 @@ def test_no_task_is_ended_for_a_database_once_nothing_is_left_to_save():
     filler = task(ramp(60, 0.1, 1000), rank=DataRank.FILES)
     db = task(ramp(0, 1, 880), rank=DataRank.DATABASE)
     assert ended(Supply.DISK, filler=filler, db=db) is None
+
+
+def on_short_node(supply=Supply.DISK, **tasks):
+    """Three quarters of the margin are left, as after an ending."""
+    used = 1000 - supply.margin(1000) * 3 / 4
+    return ended(supply, outside=lambda _: used, **tasks)
+
+
+@pytest.mark.parametrize("supply", [Supply.DISK, Supply.INODES])
+@pytest.mark.parametrize("rank", [DataRank.NONE, DataRank.FILES])
+def test_a_writer_that_starts_on_a_short_disk_is_ended_before_that_is_full(supply, rank):
+    use = ramp(0, 100, 100)
+    db = task(lambda _: 0, rank=DataRank.DATABASE)
+    assert on_short_node(supply, db=db, writer=task(use, lasting=use, rank=rank)) == "writer"
+
+
+def test_a_site_that_logs_is_spared_while_a_database_takes_the_last_of_a_short_disk():
+    log = ramp(0, 100, 25)
+    db = task(ramp(0, 100, 75), rank=DataRank.DATABASE)
+    assert on_short_node(db=db, site=task(log, lasting=log)) is None
+
+
+def test_a_service_that_starts_in_the_last_memory_of_a_short_node_is_spared():
+    assert on_short_node(Supply.MEMORY, starting=task(ramp(0, 60, 55))) is None
