@@ -123,6 +123,25 @@ def test_a_kill_by_the_kernel_is_blamed_on_the_task_that_grew(leaking):
     assert tasks(leaking, "db")[0].status.err.endswith(": its node ran out of memory")
 
 
+@pytest.mark.parametrize(("size", "delay"), [(240, 0), (275, 2)], ids=["unseen", "running out"])
+def test_a_leak_that_the_kernel_has_killed_whole_is_still_named(leaking, size, delay):
+    leaking.ok("update", "--no-end-runaway-tasks")
+    machine = leaking.machines["n1"]
+    own = supplies.of(machine)
+    own.appetites[Supply.MEMORY, "app"] = lambda seconds: min(seconds * 20, size) * MIB
+    leaking.create(service_spec("app", "serves:1"))
+    leaking.sleep(15)
+    own.outside[Supply.MEMORY] = (size - 5) * MIB  # its pages are not freed at once
+    own.appetites.pop((Supply.MEMORY, "app"))
+    leaking.sleep(delay)  # the engine may tell of it only after the next look
+    machine.engine.end(machine.engine.running("app")[0]["Id"], 137, oom=True)
+    leaking.sleep(2)
+    own.outside.clear()
+    out = status_with(leaking, "the kernel has killed a process of app.1")
+    assert "short of memory because of app" in out
+    assert "otherwise" not in out
+
+
 def test_a_node_without_a_manager_ends_the_task(make_cluster):
     cluster = make_cluster(workers=1)
     limit(cluster, Supply.PROCESSES, 1500, app=lambda seconds: 1 + seconds * 50)

@@ -54,6 +54,9 @@ from swarmlet.runtime.wakeup import Wakeup
 
 T = TypeVar("T")
 
+#: A supply, and the place of its level.
+_WatchKey = tuple[Supply, str]
+
 #: A task that is younger than this has gained all that it holds within the last seconds.
 JUST_STARTED: Final = 10 * SECOND
 
@@ -97,9 +100,11 @@ class PressureGuard:
         self._cap = TaskCap(self._gauges)
         self._memory_reporter = MemoryReporter()
         self._new_container = Wakeup()
-        self._watches: dict[tuple[Supply, str], SupplyWatch] = {}
+        self._watches: dict[_WatchKey, SupplyWatch] = {}
         self._records = defaultdict[Supply, ShortageRecord](ShortageRecord)
-        self._names: dict[Supply, dict[str, SupplyHolder]] = {}
+        self._names: dict[_WatchKey, dict[str, SupplyHolder]] = {}
+        #: When a watch's largest task last lost most of what it held, and the figures before that.
+        self._before_drop: dict[_WatchKey, tuple[float, Shortage]] = {}
         #: By supply, the ended tasks whose containers were found too small to be worth deleting.
         self._small_leftovers = defaultdict[Supply, set[str]](set)
         self._engine_info: Json = None
@@ -212,17 +217,24 @@ class PressureGuard:
     def note_kill(self, task: Assignment) -> None:
         """Record that the kernel has killed a process of a task, unless its own limit did that."""
         watches = [watch for watch in self._watches.values() if watch.level.supply is Supply.MEMORY]
+        if not watches:
+            return
+        watch = min(watches, key=lambda watch: watch.level.free)
         now = trio.current_time()
         record = self._records[Supply.MEMORY]
         ran_out = any(now - watch.ran_out_at < KILL_NOTICED_WITHIN for watch in watches)
         if ran_out and record.last_seen is not None:
             shortage = record.last_seen
-        elif watches and not task.spec.limits.memory_bytes:  # it went too fast to be seen
-            watch = min(watches, key=lambda watch: watch.level.free)
+        elif not task.spec.limits.memory_bytes:  # it went too fast to be seen
             self._measure_in_kernel(watch)
             shortage = self._describe(watch)
         else:
             return
+        # If the kill has hit the task that held most, the figures after it name only bystanders.
+        at, before = self._before_drop.get(_key(watch.level), (-math.inf, shortage))
+        was_largest = any(holder.task_id == task.task_id for holder in before.holders[:1])
+        if was_largest and now - at < KILL_NOTICED_WITHIN and shortage.culprit is None:
+            shortage = before
         record.note_harm(Harm.KILLED, _holder(task), shortage, now)
 
     # --- disks ----------------------------------------------------------------------------------
@@ -304,7 +316,7 @@ class PressureGuard:
         seen = {}
         running = {task.task_id for task, _ in self._worker.running()}
         for level in levels:
-            key = level.supply, level.place
+            key = _key(level)
             seen[key] = self._watches.get(key) or SupplyWatch(level)
             seen[key].observe(level, trio.current_time())
             seen[key].note_running(running)
@@ -321,7 +333,10 @@ class PressureGuard:
     def _record(
         self, watch: SupplyWatch, holdings: Sequence[Holding], tasks: Iterable[RunningTask]
     ) -> None:
-        self._names[watch.level.supply] = {task.task_id: _holder(task) for task, _ in tasks}
+        key = _key(watch.level)
+        if watch.largest_has_dropped(holdings):
+            self._before_drop[key] = trio.current_time(), self._describe(watch)
+        self._names[key] = {task.task_id: _holder(task) for task, _ in tasks}
         watch.record(holdings, trio.current_time())
         self._note_if_short(watch)
 
@@ -332,7 +347,7 @@ class PressureGuard:
             self._records[supply].note_short(self._describe(watch), goes_on=goes_on)
 
     def _describe(self, watch: SupplyWatch) -> Shortage:
-        return describe(watch, self._names.get(watch.level.supply, {}), trio.current_time())
+        return describe(watch, self._names.get(_key(watch.level), {}), trio.current_time())
 
     async def _relieve(self, watch: SupplyWatch) -> bool:
         """Give up leftovers, or else end a task, if the rule says so; return whether it did."""
@@ -373,6 +388,10 @@ class PressureGuard:
         else:  # its container has little, or is kept
             await _wait_for(lambda: container.id not in _ids(worker.running()))
         return True
+
+
+def _key(level: SupplyLevel) -> _WatchKey:
+    return level.supply, level.place
 
 
 def _next_look(watches: Iterable[SupplyWatch]) -> float:

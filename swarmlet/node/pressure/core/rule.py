@@ -224,6 +224,14 @@ class SupplyWatch:
         self._measured_at = now
         self._marks = {holding.task_id: self._with_mark(holding, now) for holding in holdings}
 
+    def largest_has_dropped(self, holdings: Sequence[Holding]) -> bool:
+        """Whether the task that held most has less than half of that in these newer holdings."""
+        largest = max(self.holdings, key=lambda holding: holding.amount, default=None)
+        if largest is None:
+            return False
+        left = sum(holding.amount for holding in holdings if holding.task_id == largest.task_id)
+        return left < largest.amount / 2
+
     def note_relief(self) -> None:
         """Record that something was given up. The next victim needs a further loss of room."""
         if self.is_short:
