@@ -131,7 +131,7 @@ def test_a_leak_that_the_kernel_has_killed_whole_is_still_named(leaking, size, d
     own.appetites[Supply.MEMORY, "app"] = lambda seconds: min(seconds * 20, size) * MIB
     leaking.create(service_spec("app", "serves:1"))
     leaking.sleep(15)
-    own.outside[Supply.MEMORY] = (size - 5) * MIB  # its pages are not freed at once
+    own.outside[Supply.MEMORY] = (size - 15) * MIB  # its pages are not freed at once
     own.appetites.pop((Supply.MEMORY, "app"))
     leaking.sleep(delay)  # the engine may tell of it only after the next look
     machine.engine.end(machine.engine.running("app")[0]["Id"], 137, oom=True)
@@ -247,11 +247,13 @@ def test_a_task_that_is_restarted_by_hand_on_the_disk_that_it_filled_is_ended_ag
     assert not own.levels(on_disk=True)[0].is_exhausted
 
 
-def test_a_daemon_that_starts_on_a_full_disk_says_which_task_holds_it(cluster):
+def test_a_full_disk_is_measured_again_when_its_node_learns_of_a_task(cluster):
+    own = supplies.of(cluster.machines["n1"])
+    own.outside[Supply.DISK] = 1000 * MIB  # the volume, as a daemon sees it that has just started
     limit(cluster, Supply.DISK, 1000 * MIB, db=lambda _: 1000 * MIB)
     cluster.create(with_volume("db"))
-    restart_daemon(cluster)
-    cluster.sleep(15)
+    own.outside.clear()
+    cluster.sleep(5)
     out = cluster.run("status").out
     assert "outage: node n1 is short of disk space" in out
     assert "db.1 held 1000MiB" in out
