@@ -17,7 +17,13 @@ _KINDS: Final[dict[str, tuple[str, str]]] = {
         "files in containers",
         "{recreate}, then swarmlet system prune; the files are lost",
     ),
-    OwnerKind.VOLUME: ("volume", "swarmlet volume move {name} NODE"),
+    OwnerKind.VOLUME: (
+        "volume",
+        (
+            "enlarge the disk, or swarmlet volume move {name} NODE; "
+            "if it holds no database, delete files with swarmlet run {service} COMMAND"
+        ),
+    ),
     OwnerKind.HOST_FOLDER: ("folder", "swarmlet exec {service}, and delete what it does not need"),
     OwnerKind.COPY: ("copy of volume", "deploy its service with fewer copies"),
     OwnerKind.SET_ASIDE: (
