@@ -433,3 +433,12 @@ def test_a_growing_log_is_part_of_the_full_disk_that_its_service_has_caused(clus
     shortage = Shortage(supply=Supply.DISK, size=9, free=0, culprit=holder)
     causes = joined_with_shortage(log, node, [shortage]).caused_by
     assert causes == ((f"disk-full/{node.id}",) if culprit == "app" else ())
+
+
+def test_a_lone_site_that_writes_little_to_a_disk_that_others_filled_runs_on_unblamed(cluster):
+    limit(cluster, Supply.DISK, 1000 * MIB, site=lambda seconds: min(seconds / 10, 8) * MIB)
+    supplies.of(cluster.machines["n1"]).outside[Supply.DISK] = 990 * MIB
+    cluster.create(service_spec("site", "serves:1"))
+    cluster.sleep(200)
+    assert not endings(cluster, "site")
+    assert "because of" not in status_with(cluster, "node n1 is short of disk space")

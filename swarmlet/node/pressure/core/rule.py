@@ -240,7 +240,8 @@ class SupplyWatch:
 
     def culprit(self, now: float) -> Holding | None:
         """The task whose growth explains the shortage, even if it has stopped growing."""
-        worst = max(self._growths(now), key=lambda g: (g.goes_on, g.weight), default=None)
+        large = (growth for growth in self._growths(now) if self._explains_shortage(growth.amount))
+        worst = max(large, key=lambda g: (g.goes_on, g.weight), default=None)
         return worst.holding if worst else None
 
     def task_to_end(self, now: float) -> Holding | None:
@@ -274,7 +275,7 @@ class SupplyWatch:
         return min((now - marks[0].at) / 2, _SCALES[self.level.supply].longest_growth)
 
     def _growths(self, now: float) -> list[_Growth]:
-        """The growth of the tasks that could explain the shortage."""
+        """The growth of the tasks that could explain the shortage, or take what is left."""
         found = []
         for holding in self.holdings:
             marks = self._marks[holding.task_id]
@@ -290,15 +291,18 @@ class SupplyWatch:
                 found.append(_Growth(holding, growth, freeable, goes_on=goes_on))
         return found
 
+    def _explains_shortage(self, growth: int) -> bool:
+        return growth >= self.level.margin / 2
+
     def _is_large(self, growth: int, start: _Mark) -> bool:
-        """Whether a task's growth since a mark is enough to blame it.
+        """Whether a task's growth since a mark may be a reason to end it.
 
         A disk stays short when its writer ends. A writer that starts on it, as after a restart by
         hand, would fill it before it had grown by half the margin. So it is enough there that the
         disk has lost more than is left, mostly to this task.
         """
         level = self.level
-        if growth >= level.margin / 2:
+        if self._explains_shortage(growth):
             return True
         lost = start.free - level.free
         has_room_to_save = level.supply.is_on_disk and not level.is_exhausted
@@ -316,7 +320,8 @@ class SupplyWatch:
     def _helps_to_end(self, growth: _Growth) -> bool:
         holding = growth.holding
         others = [other for other in self.holdings if other.task_id != holding.task_id]
-        if growth.freeable >= growth.amount / 2:
+        # After a small growth, its container would stay, and so would the shortage.
+        if self._explains_shortage(growth.amount) and growth.freeable >= growth.amount / 2:
             # A database that fills its cache may yet stop. Alone, it harms nobody but itself.
             return not holding.has_data or (self.level.is_at_end and bool(others))
         # Its end only saves what is left, and it stays down until somebody makes room. So it must

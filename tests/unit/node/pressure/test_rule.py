@@ -214,3 +214,12 @@ def test_a_site_that_logs_is_spared_while_a_database_takes_the_last_of_a_short_d
 
 def test_a_service_that_starts_in_the_last_memory_of_a_short_node_is_spared():
     assert on_short_node(Supply.MEMORY, starting=task(ramp(0, 60, 55))) is None
+
+
+@pytest.mark.parametrize("supply", [Supply.DISK, Supply.INODES])
+@pytest.mark.parametrize("rank", [DataRank.NONE, DataRank.FILES])
+def test_a_small_writer_on_a_short_disk_is_ended_only_for_a_task_with_more_to_lose(supply, rank):
+    writer = task(ramp(0, 100, supply.margin(1000) * 0.7), lasting=lambda _: 0, rank=rank)
+    db = task(lambda _: 0, rank=DataRank.DATABASE)
+    assert on_short_node(supply, writer=writer, site=task(lambda _: 0)) is None
+    assert on_short_node(supply, writer=writer, db=db) == "writer"
