@@ -51,8 +51,7 @@ case "$0 $*" in
       case $package in docker.io | docker-registry | nginx | postgresql | prometheus)
         grep -qs "^$package.service " {root}/enabled ||
           echo "$package.service enabled enabled" >>{root}/enabled
-        invoke-rc.d "$package" start
-        deb-systemd-invoke start "$package" ;;
+        invoke-rc.d "$package" start && deb-systemd-invoke start "$package" || exit 1 ;;
       esac
       [ ! -e {root}/broken ] || ! grep -qx -e "$package" {root}/broken || exit 1
       [ ! -e "{root}/brings/$package" ] || ln -sf "{root}/brings/$package" {root}/bin/
@@ -70,6 +69,9 @@ case $1 in
   disable) sed -i "/^$3 /d" {root}/enabled ;;
 esac
 """
+
+#: /bin/true. As in the Rust coreutils, it does the job of the name under which it is called.
+COREUTILS = '#!/bin/sh\n[ "${0##*/}" = true ]\n'
 
 COMMON = "nftables iptables util-linux wireguard-tools wireguard-go busybox-static apparmor"
 
@@ -109,6 +111,7 @@ class Machine:
             (self._bin / tool).symlink_to(shutil.which(tool) or tool)
         self.program("id", "#!/bin/sh\necho 0\n")
         self.program("true")
+        self.program("coreutils", COREUTILS)
         self.program("sleep")
         self.program("sync")
         self.program("systemctl", SYSTEMCTL.format(root=root))
@@ -131,6 +134,8 @@ class Machine:
         text = text.replace("/etc/swarmlet/", f"{root}/")
         text = text.replace("/usr/lib/postgresql/", f"{root}/postgresql/")
         text = text.replace("/var/lib/dpkg/updates/", f"{root}/journal")
+        text = text.replace("/var/lib/swarmlet-stubs", f"{root}/stubs")
+        text = text.replace("/bin/true", f"{self._bin}/coreutils")
         text = text.replace("/bin/busybox", "busybox")
         text = text.replace("/usr/bin/python3", f"{self._bin}/system-python")
         self.script = root / "checkout/scripts/install"

@@ -150,7 +150,8 @@ enabled_units() {
 # Debian's packages start and enable their services, and PostgreSQL's creates a database.
 # So their scripts get stubs of the commands for that, and newly enabled units are disabled.
 install_packages_without_services() (
-  before=$(enabled_units) stubs=$(mktemp -d) || exit
+  # /tmp may forbid running programs. dpkg runs the packages' own scripts below /var/lib.
+  before=$(enabled_units) stubs=$(mktemp -d /var/lib/swarmlet-stubs.XXXXXX) || exit
   disable_new_units() {
     for name in $(enabled_units); do
       grep -qxF -e "$name" <<<"$before" || systemctl disable --quiet "$name" ||
@@ -159,7 +160,8 @@ install_packages_without_services() (
   }
   trap 'disable_new_units; rm -r "$stubs"' EXIT
   for name in invoke-rc.d deb-systemd-invoke pg_createcluster; do
-    ln -s /bin/true "$stubs/$name" || exit
+    # Not a link to true: the Rust coreutils are one program, which fails under an unknown name.
+    printf '#!/bin/sh\n' >"$stubs/$name" && chmod +x "$stubs/$name" || exit
   done
   install_packages -o "DPkg::Path=$stubs:/usr/sbin:/usr/bin:/sbin:/bin"
 )
