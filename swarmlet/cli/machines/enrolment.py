@@ -375,7 +375,8 @@ def find_addresses(
     run_on_each(app, machines, lambda m: m.request("listen", ports=ports, word=words[m.name]))
     run_on_each(app, machines, probe)
     run_on_each(app, machines, lambda machine: machine.request("stop_listening"))
-    return network.choose_addresses(candidates, failures)
+    firewalls = {machine.name: machine.node.firewalls for machine in machines}
+    return network.choose_addresses(candidates, failures, firewalls)
 
 
 def own_addresses(machine: Machine, *, encrypt: bool) -> Sequence[DeviceAddress]:

@@ -452,7 +452,7 @@ def _firewall(context: CheckContext) -> CheckOutcome:
         detail = (
             f"packets from other nodes to {' and '.join(sorted(blocked))} are refused by {chains}"
         )
-        return PROBLEM, detail, _firewall_fix(chains, list(blocked))
+        return PROBLEM, detail, firewall_fix(chains, list(blocked))
 
     # Probes run between nodes. They pass even if the packets of tasks are refused.
     if refused := _tasks_refused(facts):
@@ -462,13 +462,15 @@ def _firewall(context: CheckContext) -> CheckOutcome:
 
     if facts.suspects:
         names = ", ".join(facts.suspects)
-        needed = list(ports.values())
-        if reach.encryption is Encryption.ON:
-            # All packets of networks then use the tunnels, so the port of VXLAN would not help.
-            lanes = (f"{port}/udp" for port in lane_ports(facts.data_port.number))
-            needed = [ports[TrafficKind.CONTROL], *lanes]
+        needed = [ports[TrafficKind.CONTROL]]
+        is_all_tunnelled = reach.encryption is Encryption.ON
+        if not is_all_tunnelled:
+            needed.append(ports[TrafficKind.VXLAN])
+        # One encrypted network needs the tunnels too, and the port of VXLAN does not help it.
+        if is_all_tunnelled or reach.silent_tunnels:
+            needed += [f"{port}/udp" for port in lane_ports(facts.data_port.number)]
         detail = f"{names} may refuse packets from other nodes to {' and '.join(needed)}"
-        return WARNING, detail, _firewall_fix(names, needed)
+        return WARNING, detail, firewall_fix(names, needed)
     if probes_fail:
         detail = "probes of other nodes fail, though no rule in nftables here refuses them"
         fix = "check iptables-legacy, the other nodes, and the provider's firewall"
@@ -518,7 +520,8 @@ def _ssh_port(context: CheckContext) -> CheckOutcome:
     return WARNING, detail, fix
 
 
-def _firewall_fix(names: str, ports: Sequence[str]) -> str:
+def firewall_fix(names: str, ports: Sequence[str]) -> str:
+    """How to open ports such as ``2377/tcp`` to other nodes in these firewalls."""
     if "ufw" in names:
         return " && ".join(f"sudo ufw allow {port}" for port in ports)
     if "firewalld" in names:
@@ -531,7 +534,7 @@ def _firewall_fix(names: str, ports: Sequence[str]) -> str:
 def opening_advice(firewalls: str, ports: Sequence[str]) -> str:
     """How to open ports such as ``443/tcp`` to all clients in these firewalls."""
     if "ufw" in firewalls:
-        return _firewall_fix(firewalls, ports)
+        return firewall_fix(firewalls, ports)
     if "firewalld" in firewalls:
         added = " ".join(f"--add-port={port}" for port in ports)
         return f"sudo firewall-cmd --permanent {added} && sudo firewall-cmd --reload"

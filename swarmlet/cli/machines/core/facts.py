@@ -155,7 +155,8 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     ``setup`` or ``upgrade`` installed. ``has_state``: the disk has the state of a node.
     ``is_in_swarm``: the engine is in a Docker Swarm. ``managers``: the IDs that the node remembers.
     ``was_damaged``: it is in no cluster since its state was set aside. ``damaged_id`` and
-    ``cluster_id`` are then those of that state, if they can be read.
+    ``cluster_id`` are then those of that state, if they can be read. ``firewalls`` may refuse
+    packets from other nodes.
     """
 
     socket: str = ""
@@ -177,6 +178,7 @@ class NodeFacts(msgspec.Struct, frozen=True, kw_only=True):
     managers: list[str] = []
     is_member: bool = False
     is_manager: bool = False
+    firewalls: tuple[str, ...] = ()
     checks: tuple[HostCheckResult, ...] = ()
 
     @property

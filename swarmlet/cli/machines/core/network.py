@@ -6,6 +6,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.cli.machines.core.facts import DeviceAddress
 from swarmlet.errors import FailedPrecondition
+from swarmlet.host.core.checks import firewall_fix
 from swarmlet.model.paths import is_public
 
 _USE_PUBLIC: Final = (
@@ -73,23 +74,39 @@ def _rank(
 
 
 def choose_addresses(
-    candidates: Mapping[str, Sequence[str]], failures: Mapping[str, Sequence[FailedProbe]]
+    candidates: Mapping[str, Sequence[str]],
+    failures: Mapping[str, Sequence[FailedProbe]],
+    firewalls: Mapping[str, Sequence[str]],
 ) -> dict[str, str]:
     """Return each machine's best address that all others reached. Raises FailedPrecondition.
 
-    ``failures`` are the failed probes of each machine's addresses.
+    ``failures`` are the failed probes of each machine's addresses, and ``firewalls`` its own.
     """
     chosen: dict[str, str] = {}
     for name, addresses in candidates.items():
         failed = {ip: [f for f in failures.get(name, ()) if f.address == ip] for ip in addresses}
         best = min(addresses, key=lambda ip: len(failed[ip]))
         if failed[best]:
-            ports = " and ".join(sorted({probe.port for probe in failed[best]}))
+            closed = sorted({probe.port for probe in failed[best]})
+            ports = " and ".join(closed)
             sources = ", ".join(sorted({probe.source for probe in failed[best]}))
             other = "" if is_public(best) else f". If they share no private network, {_USE_PUBLIC}"
             raise FailedPrecondition(
                 f"{sources} cannot reach {name} at {best}, {ports}",
-                advice=f"open {ports} between the machines, also in the provider's firewall{other}",
+                advice=f"open {ports} between the machines, also in the provider's firewall{other}"
+                + _own_firewalls_advice(firewalls, closed),
             )
         chosen[name] = best
     return chosen
+
+
+def _own_firewalls_advice(firewalls: Mapping[str, Sequence[str]], ports: Sequence[str]) -> str:
+    """Name the firewalls of all machines at once. They have no ``doctor`` yet that could."""
+    machines: dict[str, list[str]] = {}
+    for name, own in firewalls.items():
+        if own:
+            machines.setdefault(", ".join(own), []).append(name)
+    return "".join(
+        f". For {own} on {', '.join(names)}: {firewall_fix(own, ports)}"
+        for own, names in machines.items()
+    )

@@ -92,6 +92,7 @@ def check() -> NodeFacts:
         managers=managers,
         is_member=swarm.local_node_state != "inactive",
         is_manager=swarm.control_available,
+        firewalls=facts.suspects,
         checks=tuple(results),
     )
 

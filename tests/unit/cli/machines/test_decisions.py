@@ -50,10 +50,18 @@ def test_public_addresses_need_encryption():
 
 def test_address_that_others_do_not_reach_is_passed_over():
     failures = {"a": [FailedProbe("b", "10.0.2.15", "2377/tcp")]}
-    chosen = network.choose_addresses({"a": ["10.0.2.15", "192.168.56.1"]}, failures)
+    chosen = network.choose_addresses({"a": ["10.0.2.15", "192.168.56.1"]}, failures, {})
     assert chosen == {"a": "192.168.56.1"}
     with pytest.raises(FailedPrecondition, match=r"b cannot reach a at 10\.0\.2\.15, 2377/tcp"):
-        network.choose_addresses({"a": ["10.0.2.15"]}, failures)
+        network.choose_addresses({"a": ["10.0.2.15"]}, failures, {})
+
+
+def test_a_closed_port_names_the_firewalls_of_all_machines_with_their_command():
+    failures = {"a": [FailedProbe("b", "10.0.0.1", "4793/udp")]}
+    firewalls = {"a": ("ufw",), "b": (), "c": ("ufw",)}
+    with pytest.raises(FailedPrecondition) as refusal:
+        network.choose_addresses({"a": ["10.0.0.1"]}, failures, firewalls)
+    assert refusal.value.advice.endswith("For ufw on a, c: sudo ufw allow 4793/udp")
 
 
 @pytest.mark.parametrize(

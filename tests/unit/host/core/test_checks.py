@@ -316,6 +316,12 @@ def test_with_encryption_the_firewall_fix_opens_the_tunnel_ports():
     assert "4789" not in fix
 
 
+def test_the_firewall_fix_opens_the_tunnel_ports_for_one_encrypted_network_too():
+    reach = replace(REACHED, silent_tunnels=("w1",))
+    fix = results_of(replace(WELL, member=MANAGER, reach=reach, suspects=("ufw",)))["firewall"].fix
+    assert fix.endswith("sudo ufw allow 4793/udp && sudo ufw allow 4794/udp")
+
+
 @pytest.mark.parametrize(("table", "result"), [("inet firewalld", PROBLEM), ("ip filter", OK)])
 def test_a_firewall_that_blocks_containers_is_a_problem_even_if_probes_pass(table, result):
     """The exception is iptables, which the node opens itself."""
