@@ -1,5 +1,6 @@
 """Assembles the agent of this node: its session with the leader, its tasks and its networks."""
 
+import math
 from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Final
@@ -74,6 +75,10 @@ ENGINE_GRACE: Final = 15.0
 #: Minimum seconds between two checks of the engine's downtime.
 ENGINE_CHECK: Final = 0.5
 
+#: Seconds without a new description, after one was given up. The engine goes on with it, and Podman
+#: starts programs for each, so one for each try to reconnect would overload the machine.
+DESCRIBE_PAUSE: Final = 15.0
+
 #: Timeout in seconds for the engine's first list of containers, which Hello waits for.
 FIRST_LIST_TIMEOUT: Final = 5.0
 
@@ -111,6 +116,7 @@ class Agent:
         self.payloads = payloads
         self._apply_settings = apply_settings
         self._description: NodeDescription | None = None
+        self._describe_after = -math.inf
         #: Set once the leader has welcomed this node.
         self.welcomed = trio.Event()
         self.session = AgentSession(
@@ -363,11 +369,14 @@ class Agent:
 
         Raises EngineUnavailable or EngineError.
         """
+        is_paused = trio.current_time() < self._describe_after
         if self._description is None:
             self._description = await describe_node(self._engine)
-        elif not self._worker.engine_downtime():  # a hung engine would block the session
-            with trio.move_on_after(within), suppress(EngineUnavailable, EngineError):
+        elif not (is_paused or self._worker.engine_downtime()):  # a hung engine blocks the session
+            with trio.move_on_after(within) as wait, suppress(EngineUnavailable, EngineError):
                 self._description = await describe_node(self._engine)
+            if wait.cancelled_caught:
+                self._describe_after = trio.current_time() + DESCRIBE_PAUSE
         if self._worker.engine_downtime() >= ENGINE_GRACE:
             raise EngineUnavailable("the Docker Engine does not answer")
         return replace(

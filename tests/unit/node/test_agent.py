@@ -29,3 +29,13 @@ async def test_a_node_that_reconnects_stays_ready_while_its_engine_is_slow(manag
             node = (await manager.call("GET", path)).body
             assert node["Status"]["State"] == "ready"
     assert node["Description"]["Hostname"] == "renamed"
+
+
+@scenario("Worker")
+async def test_tries_to_reconnect_do_not_pile_up_questions_at_a_slow_engine(manager, worker):
+    await trio.sleep(SETTLED)
+    with mock.patch("swarmlet.node.agent.describe_node", side_effect=describe_slowly) as asked:
+        for _ in range(ENGINE_DELAY):
+            worker.membership.agent.session.reregister()
+            await trio.sleep(1)
+    assert asked.call_count <= 2  # the manager describes itself too
