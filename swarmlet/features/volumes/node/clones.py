@@ -142,10 +142,14 @@ class FolderCloner:
         self._source = source
         self._scratch = scratch
         self._early: dict[int, _EarlyClone] = {}
+        #: The folders, links and special files, which :meth:`finish` leaves to ``cp``.
+        self._others: list[str] = []
+
+    def _entries(self) -> Iterator[tuple[str, os.stat_result]]:
+        return ((os.fsdecode(path), status) for path, status in walk(os.fsencode(self._source)))
 
     def _files(self) -> Iterator[tuple[str, os.stat_result]]:
-        entries = walk(os.fsencode(self._source))
-        return ((os.fsdecode(path), s) for path, s in entries if stat.S_ISREG(s.st_mode))
+        return ((path, status) for path, status in self._entries() if stat.S_ISREG(status.st_mode))
 
     def prepare(self) -> None:
         """Clone fragmented files while tasks run. Files that fail are cloned during the pause."""
@@ -167,7 +171,10 @@ class FolderCloner:
         coreutils 9.0 it would empty a file that already has several links.
         """
         target.mkdir(parents=True)
-        for relative, status in self._files():
+        for relative, status in self._entries():
+            if not stat.S_ISREG(status.st_mode):
+                self._others.append(relative)
+                continue
             path = target / relative
             path.parent.mkdir(parents=True, exist_ok=True)
             with _opened(self._source / relative, os.O_RDONLY) as source:
@@ -177,6 +184,14 @@ class FolderCloner:
                 else:
                     with _opened(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL) as clone:
                         fcntl.ioctl(clone, _FICLONE, source)
+
+    def require_complete(self, target: Path) -> None:
+        """Raise OSError unless ``cp`` has made all that :meth:`finish` left to it.
+
+        The ``cp`` of the Rust coreutils leaves out symbolic links, and reports success.
+        """
+        for relative in self._others:
+            (target / relative).lstat()
 
 
 def _has_slow_extent_maps(folder: Path) -> bool:

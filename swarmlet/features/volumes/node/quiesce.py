@@ -192,6 +192,7 @@ class VolumeQuiescer:
             for name, clone in clones.items():
                 await files.in_own_thread(partial(cloners[name].finish, clone))
                 await files.run("cp", "--archive", "--attributes-only", f"{folders[name]}/.", clone)
+                await files.in_own_thread(partial(cloners[name].require_complete, clone))
         except (OSError, FailedPrecondition) as exc:
             log.warning("volume-not-cloned", volumes=list(folders), reason=str(exc))
             self._uncloneable.update(folders)

@@ -199,3 +199,24 @@ async def test_without_room_for_a_copy_tar_runs_in_a_pause_only_for_a_local_disk
     with pytest.raises(FailedPrecondition, match="must not wait for the network"):
         await node.back_up(repository=f"{tmp_path}/2.tar")
     assert (task.pauses, list(tmp_path.glob("2.tar*"))) == (1, [])
+
+
+async def test_a_clone_is_not_backed_up_if_cp_has_left_out_a_link(node, task, monkeypatch):
+    """The cp of the Rust coreutils does that, and reports success."""
+
+    async def run_without_links(*argv, **options):
+        output = await task.run(*argv, **options)
+        if "--attributes-only" in argv:
+            (argv[-1] / "link").unlink()
+        return output
+
+    def copy(clone, _request, source):
+        os.sendfile(clone, source, 0, os.fstat(source).st_size)
+
+    node.file.with_name("link").symlink_to("somewhere")
+    monkeypatch.setattr(quiesce, "has_reflinks", lambda _: True)
+    monkeypatch.setattr(clones.FolderCloner, "prepare", lambda _: None)
+    monkeypatch.setattr(clones, "fcntl", mock.Mock(ioctl=copy))
+    monkeypatch.setattr(files, "run", run_without_links)
+    await node.back_up()
+    assert ((await node.fetch())[0]["data"] / "link").is_symlink()
