@@ -98,5 +98,5 @@ def _ways_to_meet(constraint: str, spec: ServiceSpec, node: Node) -> Iterator[st
         label = shlex.quote(f"{parsed.label}={parsed.value}")
         yield f"swarmlet node update --label-add {label} {node.display_name}"
     # Detached: while its data is on a lost node, the update would not end, and the next command
-    # of an advice would never run. For the same chain, a Compose project gets a command too.
+    # of an advice would never run. It stays a command for a Compose project, to fit that chain.
     yield f"swarmlet service update -d --constraint-rm {shlex.quote(constraint)} {spec.name}"

@@ -39,7 +39,7 @@ def delay_after_endings(history: Sequence[Task], last: Task) -> Nanos:
 
 
 def endings_to_retain(newest_ended: Sequence[Task]) -> list[Task]:
-    """A slot's latest endings in a row, from which its rest, its node and its wait follow."""
+    """A slot's latest tasks that their node has ended. The next one's delay depends on them."""
     return list(takewhile(lambda task: task.status.ended_for, newest_ended[:_REST_STEPS]))
 
 

@@ -48,7 +48,7 @@ def service_command(spec: ServiceSpec, words: str) -> str:
 
 
 def recreate_advice(spec: ServiceSpec) -> str:
-    """How to give a service new containers, or to run a job again. A restart does neither."""
+    """The advised command that recreates a service's containers, or runs a job again."""
     by_hand = f"swarmlet service update --force {spec.name}"
     if not _is_in_project(spec):
         return by_hand
@@ -78,7 +78,7 @@ def constraint_removal(constraint: str) -> Change:
 
 
 def change_advice(spec: ServiceSpec, change: Change) -> str:
-    """How to make a change so that it lasts."""
+    """Advice for a change: an edit of the service's Compose file, or else ``service update``."""
     return file_advice(spec, change.edit) or f"swarmlet service update {change.options} {spec.name}"
 
 

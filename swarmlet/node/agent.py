@@ -75,8 +75,8 @@ ENGINE_GRACE: Final = 15.0
 #: Minimum seconds between two checks of the engine's downtime.
 ENGINE_CHECK: Final = 0.5
 
-#: Seconds without a new description, after one was given up. The engine goes on with it, and Podman
-#: starts programs for each, so one for each try to reconnect would overload the machine.
+#: Seconds for which the engine is not asked for its ``/info`` after such a request has timed out.
+#: Podman starts programs for each request, so one at every reconnect would overload the machine.
 DESCRIBE_PAUSE: Final = 15.0
 
 #: Timeout in seconds for the engine's first list of containers, which Hello waits for.

@@ -83,7 +83,7 @@ def _fetch(app: App, query: DiskOwnersQuery) -> DiskReport:
 
 
 def _fetch_specs(app: App) -> dict[str, ServiceSpec]:
-    """The services by name, which only word the advice. Full disks may have cost the leader."""
+    """The specs by name, for the advice. Empty on an error: full disks must still be listed."""
     try:
         return {each.spec.name: each.spec for each in list_services(app, {"status": "false"})}
     except RemoteError:

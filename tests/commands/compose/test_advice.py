@@ -88,7 +88,7 @@ def test_a_job_is_run_again_by_the_advised_up(shop, compose):
     assert shop.take_starts() == ["once"]
 
 
-def test_a_risk_names_the_key_that_ends_it(make_cluster, tmp_path, monkeypatch):
+def test_a_risk_ends_when_the_advised_compose_key_is_set(make_cluster, tmp_path, monkeypatch):
 
     monkeypatch.chdir(tmp_path)
     shop = Project(make_cluster(workers=1))

@@ -101,7 +101,7 @@ def choose_addresses(
 
 
 def _own_firewalls_advice(firewalls: Mapping[str, Sequence[str]], ports: Sequence[str]) -> str:
-    """Name the firewalls of all machines at once. They have no ``doctor`` yet that could."""
+    """The commands that open ports in each machine's firewall (such as ufw)."""
     machines: dict[str, list[str]] = {}
     for name, own in firewalls.items():
         if own:

@@ -186,7 +186,7 @@ class FolderCloner:
                         fcntl.ioctl(clone, _FICLONE, source)
 
     def require_complete(self, target: Path) -> None:
-        """Raise OSError unless ``cp`` has made all that :meth:`finish` left to it.
+        """Raise OSError if the clone lacks a folder, link or special file of its source.
 
         The ``cp`` of the Rust coreutils leaves out symbolic links, and reports success.
         """

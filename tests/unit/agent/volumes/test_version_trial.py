@@ -87,7 +87,7 @@ async def test_an_image_that_fails_on_a_sample_of_the_running_version_is_refused
     assert (refusal.version, refusal.servers) == ("15", {"18"})
 
 
-async def test_a_search_for_servers_that_has_not_ended_refuses_no_update(trial, autojump_clock):
+async def test_an_update_is_allowed_if_the_search_for_postgres_times_out(trial, autojump_clock):
     trial.steps["servers"] = (b"postgres (PostgreSQL) 18.1\n", None)
     assert await trial.refusal() is None
 

@@ -56,7 +56,7 @@ def test_address_that_others_do_not_reach_is_passed_over():
         network.choose_addresses({"a": ["10.0.2.15"]}, failures, {})
 
 
-def test_a_closed_port_names_the_firewalls_of_all_machines_with_their_command():
+def test_the_error_for_a_closed_port_gives_each_firewalls_command_to_open_it():
     failures = {"a": [FailedProbe("b", "10.0.0.1", "4793/udp")]}
     firewalls = {"a": ("ufw",), "b": (), "c": ("ufw",)}
     with pytest.raises(FailedPrecondition) as refusal:

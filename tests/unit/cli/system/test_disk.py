@@ -109,7 +109,7 @@ def test_the_advice_to_remove_an_unused_copy_warns_that_it_removes_the_volume_to
     assert advice == "swarmlet volume rm data, which also removes the volume itself"
 
 
-def test_the_advice_for_a_volume_needs_no_second_node_and_spares_a_database():
+def test_a_full_volume_has_advice_for_one_node_that_deletes_no_database_files():
     advice = how_to_free(DiskOwner(kind=OwnerKind.VOLUME, name="data", services=("up",)), "w1", {})
     assert "volume move data NODE" in advice
     assert "if it holds no database, delete files with swarmlet run up COMMAND" in advice

@@ -200,7 +200,7 @@ def on_short_node(supply=Supply.DISK, **tasks):
 
 @pytest.mark.parametrize("supply", [Supply.DISK, Supply.INODES])
 @pytest.mark.parametrize("rank", [DataRank.NONE, DataRank.FILES])
-def test_a_writer_that_starts_on_a_short_disk_is_ended_before_that_is_full(supply, rank):
+def test_a_writer_that_starts_on_a_nearly_full_disk_is_ended_before_it_fills_it(supply, rank):
     use = ramp(0, 100, 100)
     db = task(lambda _: 0, rank=DataRank.DATABASE)
     assert on_short_node(supply, db=db, writer=task(use, lasting=use, rank=rank)) == "writer"
