@@ -13,7 +13,7 @@ from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepEffect, Tak
 from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.commands import EndPlan
-from swarmlet.state.stacks.deployments import current, stack_services
+from swarmlet.state.stacks.deployments import stack_services
 from swarmlet.state.store import StoreView
 
 
@@ -23,7 +23,7 @@ def may_pass(
     """Whether a deployment writes nothing, and its services stay as it wants them, and are up."""
     if asked.kind is not PlanKind.DEPLOYMENT or not planned.report.writes_nothing:
         return False
-    if any(_renews_login(view, step) for step in planned.steps):
+    if any(renews_login(view, step) for step in planned.steps):
         return False
     names = [step.service for step in planned.steps]
 
@@ -32,7 +32,7 @@ def may_pass(
 
     # Otherwise a revert would succeed just before the deployment that it is meant to undo.
     ahead: list[Plan | Deployment] = turns.ahead_of(view, stack, asked.id)
-    version = current(view, stack)
+    version = turns.unfinished_version(view, stack)
     if version is not None and version.atomic and version.state.is_open:
         ahead.append(replace(version, state=DeploymentState.CONVERGING))  # its plan has the rest
     if any(turns.may_be_changed_by(work, is_concerned) for work in ahead):
@@ -49,6 +49,7 @@ def may_pass(
     return isinstance(ending, EndPlan) and ending.failure is None and not ending.unsettled
 
 
-def _renews_login(view: StoreView, step: StepRequest) -> bool:
+def renews_login(view: StoreView, step: StepRequest) -> bool:
+    """Whether a step creates its service, or gives it another registry login."""
     service = view.service_by_name(step.service)
     return service is None or step.registry_auth not in {"", service.registry_auth}

@@ -36,7 +36,6 @@ from swarmlet.model.stack_plans import (
 from swarmlet.model.stacks import DEFAULT_TIMEOUT
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, EndPlan, PutReturnPoint, TakeSteps
-from swarmlet.state.plans import open_plans
 from swarmlet.state.store import StoreView
 
 #: With the goal STARTED: how long new tasks must keep running, and how long a service that has
@@ -256,7 +255,7 @@ class PlanRunner:
 
     def _wait(self, awaited: Sequence[Verdict]) -> EndPlan | None:
         """Wait for some services, unless one has failed or the plan's time is up."""
-        another_waits = len(open_plans(self._view, self._stack)) > 1
+        another_waits = bool(waiting.pressing_plans(self._view, self._stack))
         is_releasing = bool(awaited) and all(v.progress is Readiness.IN_RELEASE for v in awaited)
         if is_releasing and another_waits and not self._judge.pending:
             # The release goes on without the plan, and would block the stack for hours.

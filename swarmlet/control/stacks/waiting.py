@@ -76,9 +76,10 @@ class ServiceWait:
         stuck_for = self.stuck_for(awaited)
         if not self._terms.holds_stack:
             return None
-        # For a mere restart or repetition, an atomic deployment is not taken back before its time.
+        # For a mere restart, an atomic deployment is not taken back before its time.
         is_pressed = any(
-            _may_correct(plan) or not self._terms.is_atomic for plan in _waiting(self._view, stack)
+            plan.kind is PlanKind.DEPLOYMENT or not self._terms.is_atomic
+            for plan in pressing_plans(self._view, stack)
         )
         worst = worst_of(awaited)
         if is_pressed and worst.is_stuck and stuck_for > GIVES_WAY_AFTER:
@@ -135,20 +136,24 @@ def timed_out(awaited: Verdict, limit: int) -> PlanFailure:
     return failure_by(late, FailureCause.TIMEOUT)
 
 
+def pressing_plans(view: StoreView, stack: str) -> list[Plan]:
+    """The waiting plans to which work may give way.
+
+    An ``up`` that changes nothing is none of them, or a watchdog would fail a colleague's command.
+    """
+    waiting = (plan for plan in open_plans(view, stack) if plan.state is PlanState.WAITING)
+    return [plan for plan in waiting if not plan.changes_nothing]
+
+
 def is_corrected(view: StoreView, stack: str) -> bool:
     """Whether a deployment waits that is known to ask for something new.
 
-    For any other, such as a watchdog's repetition, a slow but good version must not be given up.
+    A command of 0.6 does not tell, and a slow but good version must not be given up for it.
     """
-    return any(_may_correct(p) and p.changes_nothing is not None for p in _waiting(view, stack))
-
-
-def _may_correct(plan: Plan) -> bool:
-    return plan.kind is PlanKind.DEPLOYMENT and not plan.changes_nothing
-
-
-def _waiting(view: StoreView, stack: str) -> Iterator[Plan]:
-    return (plan for plan in open_plans(view, stack) if plan.state is PlanState.WAITING)
+    return any(
+        plan.kind is PlanKind.DEPLOYMENT and plan.changes_nothing is not None
+        for plan in pressing_plans(view, stack)
+    )
 
 
 def _tasks_awaiting_health(view: StoreView, service: Service) -> Iterator[Task]:

@@ -53,10 +53,11 @@ def stack_work(view: StoreView, stack: str, now: Instant, *, since: int) -> Iter
         work = _outline(stack, record)
         ended_plan = ended_plans.get(ident)
         version = versions.get(ident)
-        if ended_plan:
+        if ended_plan and _has_last_word(ended_plan, version):
             work = _with_plan_end(view, work, ended_plan)
-        if version and not _has_last_word(ended_plan, version):
-            work = _with_version(view, work, version)
+        elif version:
+            was_cut_short = version.state is DeploymentState.FAILED and _was_overtaken(ended_plan)
+            work = _with_version(view, replace(work, was_overtaken=was_cut_short), version)
         if remainder and remainder.id == ident:
             work = _with_remainder(work, remainder)
         yield work
@@ -73,13 +74,21 @@ def _may_go_on(history: Sequence[Deployment]) -> set[str]:
     return {version.id for version in versions}
 
 
-def _has_last_word(plan: Plan | None, version: Deployment) -> bool:
-    """Whether to show a plan's own outcome in place of that of its superseded version.
+def _has_last_word(plan: Plan, version: Deployment | None) -> bool:
+    """Whether to list the result of a plan, and not that of its version in the history.
 
-    A plan that has watched its services knows more than a version that nobody judged.
+    A superseded version has no result. Its plan has one if it failed, or saw all services serve.
     """
-    has_watched = plan is not None and plan.goal is not Goal.WRITTEN
-    return has_watched and version.state is DeploymentState.SUPERSEDED
+    if version is None:
+        return True
+    has_seen_them_serve = plan.goal is not Goal.WRITTEN and not plan.unsettled
+    is_conclusive = plan.failure is not None or has_seen_them_serve
+    return is_conclusive and version.state is DeploymentState.SUPERSEDED
+
+
+def _was_overtaken(plan: Plan | None) -> bool:
+    causes = {FailureCause.CANCELLED, FailureCause.OVERTAKEN}
+    return plan is not None and plan.failure is not None and plan.failure.cause in causes
 
 
 def _outline(stack: str, record: Plan | Deployment) -> Work:
@@ -145,8 +154,7 @@ def _with_plan_end(view: StoreView, work: Work, plan: Plan) -> Work:
         work = replace(work, began_at=Instant(0), ended_at=Instant(0))
     if failure is None:
         return replace(work, state=WorkState.SUCCEEDED)
-    by_somebody = failure.cause in {FailureCause.CANCELLED, FailureCause.OVERTAKEN}
-    work = replace(work, was_overtaken=by_somebody)
+    work = replace(work, was_overtaken=_was_overtaken(plan))
     return _failed(view, work, failure.plain_message or failure.message, failure.service)
 
 
@@ -175,8 +183,6 @@ def _with_version(view: StoreView, work: Work, version: Deployment) -> Work:
             view, replace(work, ended_at=version.ended_at), reason, version.failed_service
         )
         return _with_undoing(view, work, version) if version.atomic else work
-    if work.state == WorkState.FAILED:
-        return work
     if version.state is DeploymentState.SUPERSEDED:
         work = replace(work, was_overtaken=True)
         return _failed(

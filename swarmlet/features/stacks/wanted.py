@@ -14,7 +14,7 @@ from swarmlet.api.handler import ApiCall
 from swarmlet.api.routes import services
 from swarmlet.api.routing import typed_route
 from swarmlet.control.stacks.addresses import require_addresses
-from swarmlet.control.stacks.passing import may_pass
+from swarmlet.control.stacks.passing import may_pass, renews_login
 from swarmlet.control.stacks.points.draft import draft_point
 from swarmlet.control.stacks.rehearsals.rights import require_no_copy
 from swarmlet.control.stacks.rollback import with_present_files
@@ -47,7 +47,12 @@ from swarmlet.model.stack_planning.updates import ServiceUpdate, typed
 from swarmlet.model.stack_plans import Plan, PlanKind, PlanStep, StepAction
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.plans import find_plan, running_plan
-from swarmlet.state.stacks.deployments import advised_command, service_versions, stack_services
+from swarmlet.state.stacks.deployments import (
+    advised_command,
+    current,
+    service_versions,
+    stack_services,
+)
 from swarmlet.state.store import StoreView
 
 _Wanted = TypeVar("_Wanted", bound=WantedStack)
@@ -122,8 +127,8 @@ async def preview_stack(call: ApiCall, request: PreviewRequest) -> PlanPreview:
     # The caller's view, or a deployer could ask how full the networks of others are.
     require_addresses(call.backend.view(), steps, call.backend.now(), request.new_networks)
     report = replace(planned.report, steps=planned.with_differences())
-    running = running_plan(call.unfiltered.view(), stack)  # only that has the specs of its steps
-    changes_nothing = _changes_nothing(request, planned, running)
+    # Only the unfiltered view has the specs of a plan's steps.
+    changes_nothing = _changes_nothing(call.unfiltered.view(), stack, request, planned)
     point = None
     if request.kind is PlanKind.DEPLOYMENT:
         specs = filter(None, (decode_spec(s.spec) for s in steps if s.action is StepAction.RUN))
@@ -214,13 +219,25 @@ def _as_json(spec: object) -> Json:
 # --- replies --------------------------------------------------------------------------------------
 
 
-def _changes_nothing(wanted: WantedStack, planned: PlannedDeployment, running: Plan | None) -> bool:
-    """Whether a stack has its wanted specs once the plan that runs has taken all its steps."""
+def _changes_nothing(
+    view: StoreView, stack: str, wanted: WantedStack, planned: PlannedDeployment
+) -> bool:
+    """Whether a stack is as wanted once the plan that runs has taken all its steps.
+
+    No work gives way to such a deployment, so a start, a removal and a new login count as changes.
+    """
+    running = running_plan(view, stack)
     coming: Mapping[str, PlanStep] = {s.service: s for s in running.pending()} if running else {}
+    leaving = {name for name, step in coming.items() if step.action is StepAction.REMOVE}
+    if (version := current(view, stack)) and version.state.is_open:
+        leaving.update(version.obsolete)
     removed = (step.service for step in planned.steps if step.action is StepAction.REMOVE)
-    for name in removed:
-        if name not in coming or coming[name].action is not StepAction.REMOVE:
-            return False
+    if not leaving.issuperset((*removed, *planned.report.obsolete)):
+        return False
+    if any(step.starts and step.service not in coming for step in planned.report.steps):
+        return False
+    if any(renews_login(view, step) for step in planned.steps if step.service not in coming):
+        return False
     for asked in wanted.services:
         existing = planned.services[asked.spec["Name"]].existing
         step = coming.get(asked.spec["Name"])

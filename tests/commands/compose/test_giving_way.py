@@ -9,6 +9,7 @@ from tests.commands.stacks.shop import error_of
 
 CHECK = {"test": "check", "interval": "2s", "start_period": "5m"}
 APP = {"image": "app:1", "pull_policy": "never"}
+IN_ZONE = "node.labels.zone==a"
 
 
 def with_database(image, **more):
@@ -76,6 +77,90 @@ def test_a_deployment_that_waits_for_health_does_not_give_way_to_its_own_repetit
     shop.cluster.until(lambda: shop.containers("db"))
     assert "was busy" in error_of(shop.deploy(file, "--timeout=40s", status=9))
     assert "gave way" not in first.err
+
+
+def test_an_identical_deployment_does_not_end_one_whose_task_finds_no_node(shop):
+    file = {"services": {"web": APP | {"deploy": {"placement": {"constraints": [IN_ZONE]}}}}}
+    first = shop.start_deploying(file)
+    shop.cluster.until(shop.services)
+    watchdog = shop.start_deploying(file)
+    shop.cluster.sleep(45)
+    shop.run("node update --label-add zone=a n1")
+    assert [shop.cluster.finish(each).status for each in (first, watchdog)] == [0, 0]
+
+
+def test_a_deployment_without_a_node_gives_way_to_an_up_that_starts_a_stopped_service(shop):
+    lost = APP | {"deploy": {"placement": {"constraints": [IN_ZONE]}}}
+    shop.write({"services": {"web": APP, "lost": lost}})
+    shop.run("compose -p shop up -d web")
+    shop.run("stop shop_web")
+    first = shop.cluster.start("compose", "-p", "shop", "up", "--wait", "lost")
+    shop.cluster.until(lambda: "lost" in shop.services())
+    shop.run("compose -p shop up --wait --wait-timeout 60 web")
+    assert "another command waits" in error_of(shop.cluster.finish(first))
+
+
+@pytest.mark.parametrize("option", ["--atomic", "--no-atomic"])
+def test_pruning_a_service_that_finds_no_node_ends_the_deployment_that_waits_for_it(shop, option):
+    lost = APP | {"deploy": {"placement": {"constraints": [IN_ZONE]}}}
+    first = shop.start_deploying({"services": {"web": APP, "lost": lost}})
+    shop.cluster.until(lambda: shop.containers("web"))
+    shop.deploy({"services": {"web": APP}}, "--prune", "--timeout=1m", option)
+    assert shop.services() == ["web"]
+    assert "another command waits" in error_of(shop.cluster.finish(first))
+
+
+@pytest.mark.parametrize("option", ["--atomic", "--no-atomic"])
+def test_a_deployment_that_prunes_does_not_give_way_to_its_own_repetition(shop, option):
+    shop.deploy({"services": {"old": APP}})
+    file = {"services": {"web": APP | {"deploy": {"placement": {"constraints": [IN_ZONE]}}}}}
+    first = shop.start_deploying(file, "--prune", option)
+    shop.cluster.until(lambda: "web" in shop.services())
+    watchdog = shop.start_deploying(file, "--prune", "--atomic")
+    shop.cluster.sleep(45)
+    shop.run("node update --label-add zone=a n1")
+    assert [shop.cluster.finish(each).status for each in (first, watchdog)] == [0, 0]
+
+
+def begin_release(shop, *options):
+    """Deploy a version with a canary step of an hour, and return its file and its command."""
+    deploy = {"replicas": 2, "labels": {"swarmlet.update.steps": "50%:1h,100%"}}
+    shop.deploy({"services": {"web": APP | {"deploy": deploy}, "worker": APP}})
+    file = {"services": {"web": APP | {"image": "app:2", "deploy": deploy}, "worker": APP}}
+    command = shop.start_deploying(file, *options)
+    shop.cluster.until(lambda: "app:2" in shop.running_images("web"))
+    shop.cluster.sleep(10)
+    return file, command
+
+
+@pytest.mark.parametrize("option", ["--atomic", "--no-atomic"])
+def test_an_identical_deployment_does_not_end_a_canary_release(shop, option):
+    file, first = begin_release(shop, option)
+    shop.deploy(file, "--detach")
+    watchdog = shop.start_deploying(file)
+    shop.cluster.sleep(10)
+    shop.run("service promote --full shop_web")
+    assert [shop.cluster.finish(each).status for each in (first, watchdog)] == [0, 0]
+
+
+def test_a_release_whose_plan_has_given_way_to_a_restart_is_followed_to_its_end(shop):
+    begin_release(shop)
+    [release] = [w for w in shop.cluster.get("/swarmlet/work")["Work"] if w["State"] == "running"]
+    shop.run("restart shop_worker")
+    follower = shop.cluster.start("work", "follow", release["ID"])
+    shop.run("service promote --full shop_web")
+    assert shop.cluster.finish(follower).status == 0
+
+
+def test_a_corrected_version_that_never_served_is_not_listed_as_a_success(shop):
+    def up(image):
+        shop.write({"services": {"db": APP | {"image": image, "healthcheck": CHECK}}})
+        shop.run("compose -p shop up -d")
+
+    up("deaf:1")
+    [mistake] = shop.cluster.get("/swarmlet/work")["Work"]
+    up("app:1")
+    assert "before all services ran" in error_of(shop.run(f"work follow {mistake['ID']}", 9))
 
 
 def test_a_slow_deployment_does_not_give_way_to_a_command_of_an_older_release(shop, monkeypatch):

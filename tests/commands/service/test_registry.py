@@ -346,6 +346,16 @@ def test_with_registry_auth_renews_the_login_of_an_unchanged_service(cluster, de
     assert "no login for" in run(cluster, "service update --with-registry-auth shop_db").err
 
 
+def test_a_new_login_does_not_wait_for_a_deployment_that_is_stuck(cluster, published):
+    lost = "  lost: {image: nginx, deploy: {placement: {constraints: [node.role==worker]}}}\n"
+    Path("stack.yml").write_text(FILE + lost)
+    cluster.start("stack", "deploy", "-c", "stack.yml", "shop")
+    cluster.until(lambda: len(images(cluster)) == 4)
+    log_in(cluster, "first")
+    cluster.ok(*DEPLOY.split(), "--with-registry-auth", "--timeout=1m")
+    assert stored_password(cluster, "shop_db") == "first"
+
+
 def test_a_refused_login_changes_nothing_and_does_not_replace_the_stored_one(
     cluster, registry, published
 ):
