@@ -89,12 +89,12 @@ class PlanWatcher:
         with going_on_alone(app, self._turn):
             last = self._follow(first)
         if last.state == PlanState.RUNNING:
-            late = self._timeout_error("")
-            if not late.service:
-                late.message = f"the {self._turn.kind} of {self._turn.stack} did not end in time"
-            late.outcome = f"the {self._turn.kind} goes on in the cluster"
-            late.advice = self._turn.ways_on
-            raise late
+            early = last.early_failure
+            error = self._error_of(last, early) if early else self._error_of_long_wait()
+            error.outcome = f"the {self._turn.kind} goes on in the cluster"
+            own_advice = f"{error.advice}; " if early and error.advice else ""
+            error.advice = own_advice + self._turn.ways_on
+            raise error
         if last.failure is not None:
             raise self._error_of(last, last.failure)
         for file in last.cleaned:
@@ -135,7 +135,7 @@ class PlanWatcher:
                     view.show(shown, stable_in=self._stable_in(progress))
                     if progress.state == PlanState.RUNNING:
                         self._crash_logs.show(view, shown)
-                if progress.state != PlanState.RUNNING:
+                if progress.state != PlanState.RUNNING or progress.early_failure:
                     break
                 self._troubles = without_placed(self._troubles, self._statuses)
         return progress
@@ -222,8 +222,15 @@ class PlanWatcher:
             wait.print_failure_log(self._app, [trouble.task_id])
         else:  # its tasks were replaced before this command saw them fail
             print_failed_log(self._app, failure.service, progress.began_at)
-        if turn.kind is PlanKind.DEPLOYMENT and not self._request.atomic:
+        has_ended = progress.state != PlanState.RUNNING  # else it may yet change the dependents
+        if has_ended and turn.kind is PlanKind.DEPLOYMENT and not self._request.atomic:
             self._name_dependents(error, progress.pending)
+        return error
+
+    def _error_of_long_wait(self) -> SwarmletError:
+        error = self._timeout_error("")
+        if not error.service:
+            error.message = f"the {self._turn.kind} of {self._turn.stack} did not end in time"
         return error
 
     def _service_error(self, failure: FailureReport) -> ServiceDidNotConverge:

@@ -15,9 +15,11 @@ from swarmlet.api.routing import typed_route
 from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.stacks import parts, turns
 from swarmlet.control.stacks.cleanup import stopping_tasks
+from swarmlet.control.stacks.executor import StepExecutor
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.pulls import pulls_of
 from swarmlet.control.stacks.verdict import Readiness
+from swarmlet.control.stacks.waiting import failure_by
 from swarmlet.control.volumes import other_writers
 from swarmlet.errors import FailedPrecondition, InvalidInput, NotFound, NotSupported, OutOfSequence
 from swarmlet.features.stacks import repeats
@@ -315,7 +317,8 @@ async def report(call: ApiCall, *, known: int = 0) -> PlanProgress:
             awaited_pulls=tuple(pull.service.spec.name for pull in pulls_of(unfiltered, whole)),
             awaited_one_offs=tuple(turns.awaited_one_offs(unfiltered, plan)),
         )
-        progress = _with_last_wait(progress, call, plan)
+        if plan.goal is Goal.SERVING:
+            progress = _with_outlook(progress, call, plan)
     version = next((each for each in view.deployments.get(stack, ()) if each.id == plan.id), None)
     progress = replace(
         progress,
@@ -352,11 +355,14 @@ def jobs_run_since(view: StoreView, stack: str, waiting: Plan) -> Iterator[str]:
                     yield service.spec.name
 
 
-def _with_last_wait(progress: PlanProgress, call: ApiCall, plan: Plan) -> PlanProgress:
-    """Add what a plan still waits for once all its services run."""
-    judge = PlanJudge(call.backend.view(), call.params["name"], plan, call.backend.now())
-    if plan.goal is not Goal.SERVING or judge.pending:
-        return progress
+def _with_outlook(progress: PlanProgress, call: ApiCall, plan: Plan) -> PlanProgress:
+    """Add to a running plan's report a service that has failed, or how long all must stay up."""
+    view = call.backend.view()
+    judge = PlanJudge(view, call.params["name"], plan, call.backend.now())
+    if judge.pending:
+        # An atomic plan ends at once. Any other goes on, or a migration would lack its program.
+        failed = None if judge.is_atomic else StepExecutor(view, plan, judge).failure_beside_wait()
+        return replace(progress, early_failure=failed and _failure_report(failure_by(failed)))
     if any(judge.of_step(name).progress is not Readiness.RUNNING for name in judge.steps):
         return progress
     if unproven := judge.unproven_recovery():

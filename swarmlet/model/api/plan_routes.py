@@ -160,6 +160,8 @@ class PlanProgress(PlanSummary, frozen=True, kw_only=True):
     #: Nanoseconds for which all services must keep running, once they run; else 0.
     monitor: int = 0
     failure: FailureReport | None = None
+    #: A service has failed, while the plan goes on with the steps that do not need it.
+    early_failure: FailureReport | None = None
     unsettled: tuple[str, ...] = ()
     cleaned: tuple[str, ...] = ()
     #: The number of tasks that are left of the services that it has removed.
