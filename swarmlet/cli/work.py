@@ -14,6 +14,7 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, UsageError
+from swarmlet.cli.stacks.failed_log import print_failed_log
 from swarmlet.model.api.work import Work, WorkState
 from swarmlet.model.quantities import NANOS
 from swarmlet.runtime.clock import Instant
@@ -60,6 +61,8 @@ def follow(app: App, name: str, timeout: str) -> None:
         except KeyboardInterrupt:
             app.note(one_line(f"{work.title} goes on"))
             raise
+        # Not for work that had ended before: the last crash might be that of a later version.
+        print_failed_log(app, work.failed_service, _timestamp(work.began_at))
     if work.state != WorkState.SUCCEEDED:
         ending = "stopped halfway" if work.state == WorkState.HALFWAY else "failed"
         message = f"{_with_author(work)} has {ending}{_age_of_end(work)}"
@@ -115,8 +118,11 @@ def _age_of_end(work: Work) -> str:
 
 
 def _age(instant: Instant) -> str:
-    moment = dt.datetime.fromtimestamp(instant // NANOS, dt.UTC)
-    return ago.describe_age(f"{moment:%Y-%m-%dT%H:%M:%SZ}") if instant else ""
+    return ago.describe_age(_timestamp(instant)) if instant else ""
+
+
+def _timestamp(instant: Instant) -> str:
+    return f"{dt.datetime.fromtimestamp(instant // NANOS, dt.UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
 def _row(work: Work) -> TableRow:

@@ -89,6 +89,69 @@ def test_each_command_that_starts_tasks_anew_shows_their_crashes_within_a_minute
     assert LOG in within_a_minute(shop, line, status).err
 
 
+@pytest.mark.parametrize("line", [STACK_DEPLOY, f"{UP} --wait"])
+def test_a_command_ends_at_a_failure_beside_a_migration_and_the_deployment_goes_on(shop, line):
+    after_migration = {"migrate": {"condition": "service_completed_successfully"}}
+    services = {
+        "migrate": {"image": "app:2", "deploy": {"mode": "replicated-job"}},
+        "web": {"image": "app:1", "depends_on": after_migration},
+        "worker": {"image": "unstartable:1", "restart": "always"},
+    }
+    shop.write({"services": services})
+    error = error_of(within_a_minute(shop, line, 9))
+    assert "swarmlet service why shop_worker" in error
+    assert "the deployment goes on" in error
+    shop.engine.end(shop.containers("migrate")[0]["Id"], 0)
+    shop.cluster.until(lambda: shop.containers("web") and states(shop) == ["failed"])
+
+
+def test_an_early_failure_does_not_say_that_a_service_is_left_out_which_will_start(shop):
+    needs = {
+        "migrate": {"condition": "service_completed_successfully"},
+        "cache": {"condition": "service_started", "required": False},
+    }
+    services = {
+        "migrate": {"image": "app:2", "deploy": {"mode": "replicated-job"}},
+        "web": {"image": "app:1", "depends_on": needs},
+        "cache": {"image": "unstartable:1", "restart": "always"},
+    }
+    shop.write({"services": services})
+    assert "not changed" not in error_of(within_a_minute(shop, f"{UP} --wait", 9))
+    shop.engine.end(shop.containers("migrate")[0]["Id"], 0)
+    shop.cluster.until(lambda: shop.containers("web"))
+
+
+def test_following_a_detached_deployment_shows_its_crash_loop_within_a_minute(shop):
+    shop.deploy({"services": {"web": CRASHES}}, "--detach")
+    assert LOG in within_a_minute(shop, "work follow shop", 9).err
+
+
+def test_a_rollback_shows_the_log_of_a_crash_loop_that_has_an_excuse(shop, monkeypatch):
+    def file(version):
+        db = {"image": "slow:1", "healthcheck": CHECK, "environment": [f"V={version}"]}
+        return {"services": {"db": db, "web": {"image": f"app:{version}"}}}
+
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 1)
+    shop.deploy(file(1))
+    shop.deploy(file(2))
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 90)
+    crash_for(shop.cluster, "app:1", 95)
+    command = shop.cluster.start("stack", "rollback", "shop")
+    shop.cluster.until(lambda: LOG in command.err, within=60)
+    assert shop.cluster.finish(command).status == 0
+
+
+@pytest.mark.parametrize("cure", ["stack rollback shop", f"{UP} -d", f"{UP} --wait"])
+def test_a_command_does_not_show_the_log_of_the_crashes_that_it_ends(shop, cure):
+    good = {"services": {"web": CRASHES | {"image": "app:1"}}}
+    for file, status in ((good, 0), ({"services": {"web": CRASHES}}, 9)):
+        shop.write(file)
+        shop.run(f"{UP} --wait", status)
+    shop.cluster.sleep(30)
+    shop.write(good)
+    assert LOG not in shop.run(cure).err
+
+
 def test_up_ends_before_dockers_monitor_period_and_a_later_crash_still_fails_its_version(shop):
     for image in ("app:1", "app:2"):
         shop.write({"services": {"web": {"image": image, "restart": "always"}}})
