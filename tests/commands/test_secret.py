@@ -52,6 +52,7 @@ def test_a_secret_that_exists_or_is_in_use_gets_advice_that_can_be_followed(clus
     assert "a secret cannot change" in cli("secret", "create", "key", "-", stdin="x").err
     assert "update the services without key" in cli("secret", "rm", "key").err
     assert "update the services" not in cli("secret", "rm", "missing").err
+    assert "swarmlet secret ls" in cli("secret", "rm", "missing").err
 
 
 def test_secret_ls_sorts_by_name_and_rm_prints_the_name(cluster, cli):

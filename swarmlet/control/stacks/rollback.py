@@ -28,6 +28,7 @@ from swarmlet.model.https.routes import (
 from swarmlet.model.objects import THE_CLUSTER, Config, Secret, Service
 from swarmlet.model.releases import PROMOTE
 from swarmlet.model.schedules.labels import has_schedule, is_unscheduled_job
+from swarmlet.model.secret_files import is_unpacked
 from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
 from swarmlet.model.stack_planning.planner import ComputedPlan, compute_plan
@@ -401,18 +402,28 @@ def denials(view: StoreView, stack: str, steps: Sequence[Step], now: Instant) ->
 def _spec_obstacles(
     view: StoreView, stack: str, spec: ServiceSpec, service: Service | None
 ) -> Iterator[str]:
-    container = spec.task_template.container
     if service is not None and stack_of(service.spec) != stack:
         yield "a service outside the stack has this name now"
     elif service is not None and service_change_problems(service.spec, spec):
         yield "it had another mode then; remove the service first"
-    missing = [s.secret_name for s in container.secrets if view.secrets.get(s.secret_id) is None]
-    missing += [s for s in route_secrets(spec.labels).values() if view.secrets.by_name(s) is None]
-    for name in dict.fromkeys(missing):
-        yield f"the secret {name} was removed; create it again under this name"
+    for file, is_archive in dict(_missing_files(view, spec)).items():
+        # The plain content under an archive's name would let the rollback begin, and no task start.
+        way = "deploy that version's files" if is_archive else "create it again under this name"
+        yield f"the {file} was removed; {way}"
+
+
+def _missing_files(view: StoreView, spec: ServiceSpec) -> Iterator[tuple[str, bool]]:
+    """Each secret and config that a spec needs and the cluster lacks, and whether it is packed."""
+    container = spec.task_template.container
+    for secret in container.secrets:
+        if view.secrets.get(secret.secret_id) is None:
+            yield f"secret {secret.secret_name}", is_unpacked(secret)
+    for name in route_secrets(spec.labels).values():
+        if view.secrets.by_name(name) is None:
+            yield f"secret {name}", False
     for config in container.configs:
         if view.configs.get(config.config_id) is None:
-            yield f"the config {config.config_name} was removed; create it again under this name"
+            yield f"config {config.config_name}", is_unpacked(config)
 
 
 def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: Instant) -> str:

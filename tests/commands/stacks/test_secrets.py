@@ -188,3 +188,19 @@ def test_a_stack_remembers_which_mounted_folders_are_data_until_its_volumes_are_
 
     shop.run("stack rm --yes --volumes shop")
     assert files(shop) == []
+
+
+def test_a_rollback_that_lacks_a_packed_secret_advises_the_deployment_that_packs_it(shop):
+    def up(**more):
+        web = {"image": "app:1", "pull_policy": "never", **more}
+        shop.write({"services": {"web": web}, "secrets": {"pw": {"file": "pw.txt"}}})
+        shop.run("compose -p shop up --wait")
+
+    (shop.folder / "pw.txt").write_text("first")
+    up(secrets=["pw"])
+    up()
+    [name] = shop.names("secrets")
+    shop.run(f"secret rm {name}")
+    assert "deploy that version's files" in shop.cluster.run("stack", "rollback", "shop").err
+    up(secrets=["pw"])
+    assert shop.names("secrets") == [name]
