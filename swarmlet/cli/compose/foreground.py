@@ -11,6 +11,7 @@ from swarmlet.cli.common.log_lines import TaskLogLine
 from swarmlet.cli.common.times import to_unix_time
 from swarmlet.cli.compose.down import stop_in_order
 from swarmlet.cli.compose.exits import AbortRule, Exits
+from swarmlet.cli.compose.logs import as_in_compose
 from swarmlet.cli.compose.project import ComposeProject
 from swarmlet.cli.errors import DidNotConverge
 from swarmlet.cli.interruption import interrupted_by_sigterm
@@ -27,11 +28,12 @@ _PERIOD: Final = 1.5
 
 
 class Attendance(NamedTuple):
-    """What an attached ``up`` shows and watches: its services, log options and abort rule."""
+    """What an attached ``up`` shows and watches: its services, abort rule and log options."""
 
     attached: Sequence[str]
-    log: LogOptions
     abort: AbortRule
+    timestamps: bool
+    no_log_prefix: bool
 
 
 class _Bookmark:
@@ -58,7 +60,8 @@ def attend(app: App, project: ComposeProject, deploy: Callable[[], None], how: A
     # By the cluster's clock, which the lines have. A laptop's may be minutes ahead.
     began = to_unix_time("--since", get_info(app.client).system_time or "0s")
     bookmark = _Bookmark()
-    log = how.log._replace(since=began, is_new=bookmark.is_new)
+    log = as_in_compose(project, LogOptions(timestamps=how.timestamps, raw=how.no_log_prefix))
+    log = log._replace(since=began, is_new=bookmark.is_new)
     names = list(map(project.full_name, how.attached))
     chosen = [*(project.named or project.enabled)]
     if how.abort.status_from not in {"", *chosen}:

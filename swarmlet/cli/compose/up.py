@@ -8,16 +8,13 @@ import click
 
 from swarmlet.cli.app import App, example, pass_app
 from swarmlet.cli.common.options import parse_pairs
-from swarmlet.cli.compose import deploying, foreground, one_offs
+from swarmlet.cli.compose import deploying, one_offs
 from swarmlet.cli.compose import options as flags
 from swarmlet.cli.compose.exits import AbortRule
-from swarmlet.cli.compose.logs import as_in_compose
 from swarmlet.cli.compose.options import SHORT_NAME, ignored, refused
 from swarmlet.cli.compose.progress import reporting_starts
 from swarmlet.cli.compose.project import ComposeProject
-from swarmlet.cli.compose.rehearse import rehearse
 from swarmlet.cli.errors import BadValue, UnsupportedCommand, UsageError, parse_option
-from swarmlet.cli.logs import LogOptions
 from swarmlet.cli.stacks.changes import DesiredService
 from swarmlet.cli.stacks.config import NO_SEND, SEND, LoadedStack
 from swarmlet.cli.stacks.deploy import ACCEPT_INPUTS, REPLACE
@@ -177,6 +174,8 @@ def up(app: App, /, names: tuple[str, ...], **how: Unpack[_UpOptions]) -> int:
     if how["no_recreate"]:
         treatments |= dict.fromkeys(map(project.fit_name, replicas), Treatment.SCALE)
     if how["rehearse"]:
+        from swarmlet.cli.compose.rehearse import rehearse  # noqa: PLC0415 - few commands need it
+
         options = deploying.options_for(project, loaded, treatments, options)
         rehearse(app, loaded, project.name, project.existing, options, keeps=how["keep"])
         return 0
@@ -290,12 +289,17 @@ def _attend(
     deploy: Callable[[], None],
     how: _UpOptions,
 ) -> int:
+    from swarmlet.cli.compose import foreground  # noqa: PLC0415 - up -d needs no logs
+
     wanted = how["attach"] or [name for name in shown if project.outline[name].is_attached]
     unwanted = set(map(project.fit_name, how["no_attach"]))
-    attached = [name for name in map(project.fit_name, wanted) if name not in unwanted]
-    log = as_in_compose(project, LogOptions(timestamps=how["timestamps"], raw=how["no_log_prefix"]))
     status_from = how["exit_code_from"] and project.fit_name(how["exit_code_from"])
     on_exit = how["abort_on_container_exit"] or bool(status_from)
     only_on_failure = how["abort_on_container_failure"]
-    abort = AbortRule(on_exit and not only_on_failure, on_exit or only_on_failure, status_from)
-    return foreground.attend(app, project, deploy, foreground.Attendance(attached, log, abort))
+    attendance = foreground.Attendance(
+        attached=[name for name in map(project.fit_name, wanted) if name not in unwanted],
+        abort=AbortRule(on_exit and not only_on_failure, on_exit or only_on_failure, status_from),
+        timestamps=how["timestamps"],
+        no_log_prefix=how["no_log_prefix"],
+    )
+    return foreground.attend(app, project, deploy, attendance)

@@ -12,6 +12,7 @@ from swarmlet.cli.common.loose_journals import journal_warnings
 from swarmlet.cli.common.loosening import warn_of_loosened_guards
 from swarmlet.cli.common.older_managers import has_older_manager
 from swarmlet.cli.errors import NoSuchObject
+from swarmlet.cli.service.registry import PinnedImage
 from swarmlet.cli.stacks import (
     access,
     changes,
@@ -21,7 +22,6 @@ from swarmlet.cli.stacks import (
     secrets,
 )
 from swarmlet.cli.stacks import networks as stack_networks
-from swarmlet.cli.stacks.build import build_images
 from swarmlet.cli.stacks.checks import require_workable, specs_from_file
 from swarmlet.cli.stacks.commands import editable_services
 from swarmlet.cli.stacks.config import LoadedStack
@@ -94,9 +94,13 @@ class Preparation:
         require_workable(app, loaded, name, existing, options)
         self._require_values()
         self.images = resolve_images(app, loaded, name, existing, options)
-        self.built = build_images(app, loaded, name, dry=options.dry)
-        if self.built and not options.dry:
-            self.read_again()  # a build takes minutes
+        self.built: dict[str, PinnedImage | None] = {}
+        if loaded.builds:
+            from swarmlet.cli.stacks import build  # noqa: PLC0415 - it loads an HTTP server
+
+            self.built = build.build_images(app, loaded, name, dry=options.dry)
+            if not options.dry:
+                self.read_again()  # a build takes minutes
 
     def read_again(self) -> None:
         """Read the stack's services, which somebody may have changed. Raises SwarmletError."""

@@ -73,6 +73,7 @@ def test_a_list_does_not_load_the_libraries_of_other_commands(noun, libraries):
         ("status", "swarmlet.model.objects swarmlet.model.service_labels"),
         ("stack rm", "swarmlet.host yaml"),
         ("stack deploy", "swarmlet.host swarmlet.cli.stacks.removal"),
+        ("compose up", "http.server swarmlet.cli.compose.rehearse swarmlet.cli.logs"),
         ("cp", "swarmlet.cli.common.completion"),
         ("doctor", "trio"),
         ("upgrade", "swarmlet.cli.system.install"),
