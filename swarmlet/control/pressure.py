@@ -39,7 +39,7 @@ def delay_after_endings(history: Sequence[Task], last: Task) -> Nanos:
 
 
 def endings_to_retain(newest_ended: Sequence[Task]) -> list[Task]:
-    """A slot's latest tasks that their node has ended. The next one's delay depends on them."""
+    """A replica's latest tasks that a node ended for a shortage. They delay its next start."""
     return list(takewhile(lambda task: task.status.ended_for, newest_ended[:_REST_STEPS]))
 
 
