@@ -6,10 +6,13 @@ list of the manual's sections is used. theme/search.js puts the questions to the
 
 import html
 import json
+import re
 import subprocess
 import sys
+from collections import defaultdict
 from pathlib import Path
 from typing import TypedDict
+from urllib.parse import urljoin
 
 #: Pages that stand among the guides or the reference, but mention every subject in passing.
 BACKGROUND = (
@@ -20,8 +23,17 @@ BACKGROUND = (
     "reference/log-events/",
 )
 
+#: After its opening, this page says how things are tested, and not how to do them.
+EVIDENCE = "trust/"
+
 #: The sections with which a guide opens: its introduction, and the example of the usual case.
 OPENING = 2
+
+#: Parts of a page, as the generator writes them.
+HEADING = re.compile(r"<h[1-6]")
+SYMPTOMS = re.compile(r"<th>symptom</th>.*?</table>", re.DOTALL)
+ROW = re.compile(r"<tr>\s*<td>(.*?)</td>\s*<td>(.*?)</td>", re.DOTALL)
+ONE_LINK = re.compile(r'<a [^>]*href="([^"]*)"[^>]*>(?:(?!</a>).)*</a>')
 
 
 class Section(TypedDict):
@@ -41,6 +53,17 @@ def index_site(site: Path, records: Path) -> None:
     sections: list[Section] = json.loads(listing.read_text())["items"]
     listing.unlink()
     records.mkdir()
+    # As one long section, a table of symptoms would rank low for each of them. So each row is a
+    # record too. A row that only links to a section would take that section's place among the
+    # results, so its symptom becomes a second heading of that section instead.
+    symptoms: defaultdict[str, list[str]] = defaultdict(list)
+    for number, section in enumerate(sections):
+        for row, (symptom, cure) in enumerate(_symptom_rows(site, section)):
+            if link := ONE_LINK.fullmatch(cure):
+                symptoms[urljoin("/" + section["location"], link[1])[1:]].append(symptom)
+            else:
+                part: Section = {**section, "title": symptom, "text": f"<p>{cure}</p>"}
+                (records / f"{number}-{row}.html").write_text(_record(part, [], "guide", []))
     above: list[Section] = []
     page_start = 0
     for number, section in enumerate(sections):
@@ -49,10 +72,21 @@ def index_site(site: Path, records: Path) -> None:
             page_start = number
         if section["text"] or not above:
             kind = _kind(section, is_opening=number - page_start < OPENING)
-            (records / f"{number}.html").write_text(_record(section, above, kind))
+            record = _record(section, above, kind, symptoms[section["location"]])
+            (records / f"{number}.html").write_text(record)
         above.append(section)
     options = ["--silent", "--site", str(records), "--output-path", str(site / "pagefind")]
     subprocess.run([sys.executable, "-m", "pagefind", *options], check=True)
+
+
+def _symptom_rows(site: Path, section: Section) -> list[tuple[str, str]]:
+    """List the symptom and the cure in each row of a section's tables of symptoms."""
+    page, _, anchor = section["location"].partition("#")
+    # The generator's list has a table's words, but not its rows.
+    built = (site / page / "index.html").read_text()
+    text = built.partition(f'id="{anchor}"' if anchor else "<h1")[2]
+    text = HEADING.split(text, maxsplit=1)[0]
+    return [row for table in SYMPTOMS.findall(text) for row in ROW.findall(table)]
 
 
 def _kind(section: Section, *, is_opening: bool) -> str:
@@ -60,6 +94,8 @@ def _kind(section: Section, *, is_opening: bool) -> str:
     part = section["path"][0] if section["path"] else ""
     if section["location"].partition("#")[0] in BACKGROUND:
         return "background"
+    if section["location"].startswith(EVIDENCE) and not is_opening:
+        return "reference"
     if part in ("Start", "Guides"):
         return "opening" if is_opening else "guide"
     if part == "Reference":
@@ -67,7 +103,7 @@ def _kind(section: Section, *, is_opening: bool) -> str:
     return "background"
 
 
-def _record(section: Section, above: list[Section], kind: str) -> str:
+def _record(section: Section, above: list[Section], kind: str, symptoms: list[str]) -> str:
     """Make a page of one section. The headings above it say what it is about, too."""
     place = html.escape(" / ".join(section["path"][:1] + section["path"][1:][-1:]))
     context = " ".join(earlier["title"] for earlier in above)
@@ -77,6 +113,7 @@ def _record(section: Section, above: list[Section], kind: str) -> str:
 <meta data-pagefind-meta="place[content]" content="{place}">
 </head><body>
 <div data-pagefind-ignore><p data-pagefind-meta="context">{context}</p></div>
+<div data-pagefind-ignore><p data-pagefind-meta="symptoms">{" ".join(symptoms)}</p></div>
 <h1>{section["title"]}</h1>
 {section["text"]}
 </body></html>

@@ -6,9 +6,13 @@ export const FILLERS = new Set(
   could did didn do does doesn don everything for from get gets goes got had has have how
   i if in into is isn it its just like make me much must my need needs not of on only or our
   please possible put s see should so some something swarmlet than that the their them then there
-  these they this to too use using vs want was we were what when where which why will with won
+  these they this to too use using very vs want was we were what when where which why will with won
   work works would you your`.split(/\s+/),
 );
+
+// These count as one word. Or "set up HTTPS" would find each heading that has "set" and "up".
+export const TWO_WORD_VERBS =
+  /\b(?=set up|back up|clean up|roll back|roll out)(\w+) (up|back|out)\b/g;
 
 // Before the colon, words that readers bring along. After it, the manual's words for the same.
 const TRANSLATIONS = `
@@ -21,23 +25,27 @@ const TRANSLATIONS = `
   k8s k3s kubectl helm: kubernetes
   yaml yml manifest: compose file, stack file
   delete destroy erase rm: remove, delete
-  remove: delete
+  remove: delete, revoke
   create new: add, create
   update: upgrade
   change edit modify: change, update
   rollback revert undo: roll back, undo
   rollout redeploy: deploy, update
+  release: deployment
+  migrate transfer relocate: move
   start begin quickstart started beginner: tutorial
-  setup: install
+  setup: set up, install
+  backup: back up
   requirement prerequisite hardware: requirements
   crash crashloop crashloopbackoff error: fail, crash
   broken: fail, gone
+  forever: hang, long
   stuck hang: hang, stuck, pending, wait
   debug troubleshoot diagnose: find out why, troubleshooting
   down dead offline outage crashed: gone, dies, lost, down
   ha redundancy redundant: highly available, failover
-  db mysql mariadb mongo mongodb: database
-  postgres pg: postgresql
+  db mysql mariadb mongo mongodb redis sqlite: database
+  postgres postgresql pg: postgresql, database
   storage pvc pv persistence: volume
   snapshot: backup
   recover: restore
@@ -47,15 +55,19 @@ const TRANSLATIONS = `
   expose: publish, route
   lb loadbalancer: load balancer
   communicate: talk, reach
+  connect: reach
+  website: site
   env dotenv: environment variables
   configmap: config
   credential: secret, password
   auth authentication login: login, password
   sso oauth oidc: single sign
-  user account teammate coworker: colleague, client
+  user account teammate coworker employee: colleague, user, client
   permission rbac: role, rights, access
+  unauthorized unauthorised forbidden denied: refused, denied
   readonly: viewer
   whitelist: allowlist
+  blacklist ban: block
   cron cronjob crontab: schedule
   healthcheck liveness probe: health check
   hpa: autoscaling
@@ -71,6 +83,7 @@ const TRANSLATIONS = `
   cleanup clean prune: prune, free space
   datacenter region: data center
   multiple: several
+  single: one
   egress outbound: outgoing
   vanish disappear: disappear, lost
   mute snooze: silence

@@ -4,18 +4,21 @@
 // lacks. So each word is looked up by itself, with its synonyms, and the scores are added.
 
 import * as pagefind from "./pagefind/pagefind.js";
-import { FILLERS, SYNONYMS } from "./search-words.js";
+import { FILLERS, SYNONYMS, TWO_WORD_VERBS } from "./search-words.js";
 
 // The kinds of section, which search.py names. Most questions ask for the usual case, with which a
 // guide opens.
 const KIND_WEIGHTS = { opening: 1.1, guide: 1, reference: 0.65, background: 0.4 };
 const SYNONYM_WEIGHT = 0.8;
+const HEADING_WEIGHT = 1.4;
+// An exponent. Without it, a rare word that the reader adds in passing outweighs the subject.
+const DAMPING = 0.7;
 // A match this far below the best is mostly another word that begins with the same letters.
 const NEGLIGIBLE = 0.03;
 const RANKING = {
   termSaturation: 2,
   termSimilarity: 5, // or "add" would match "address" nearly as well as itself
-  metaWeights: { title: 1, context: 0.5, place: 0, link: 0 },
+  metaWeights: { title: 1, symptoms: 1, context: 0.5, place: 0, link: 0 },
 };
 
 await pagefind.options({ ranking: RANKING, excerptLength: 24 });
@@ -27,7 +30,8 @@ for (const [kind, weight] of Object.entries(KIND_WEIGHTS)) {
 }
 
 function wordsOf(question) {
-  const words = question.toLowerCase().replace(/['’]\w*/g, "").match(/[\p{L}\p{N}_]+/gu) ?? [];
+  const plain = question.toLowerCase().replace(/['’]\w*/g, "");
+  const words = plain.replace(TWO_WORD_VERBS, "$1$2").match(/[\p{L}\p{N}_]+/gu) ?? [];
   const telling = words.filter((word) => !FILLERS.has(word));
   return [...new Set(telling.length ? telling : words)];
 }
@@ -65,13 +69,18 @@ async function lookUp(word) {
   return best;
 }
 
+function worthOf({ score, matchedMetaFields }) {
+  const isInHeading = matchedMetaFields?.some((field) => field === "title" || field === "symptoms");
+  return score ** DAMPING * (isInHeading ? HEADING_WEIGHT : 1);
+}
+
 export async function search(question, count) {
   const matchesOfWords = await Promise.all(wordsOf(question).map(lookUp));
   const ids = new Set(matchesOfWords.flatMap((matches) => [...matches.keys()]));
   const sections = [...ids].map((id) => {
     const matches = matchesOfWords.map((found) => found.get(id)).filter(Boolean);
     matches.sort((a, b) => b.score - a.score);
-    const sum = matches.reduce((total, match) => total + match.score, 0);
+    const sum = matches.reduce((total, match) => total + worthOf(match), 0);
     // Or a heading with one word of the question would beat a text that has them all.
     const share = matches.length / matchesOfWords.length;
     return { score: sum * share * weights.get(id), data: matches[0].data };

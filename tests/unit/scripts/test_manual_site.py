@@ -36,11 +36,20 @@ def test_links_to_githubs_anchors_and_to_examples_work_in_the_site(checkout):
 
 
 @needs("chromium")
-def test_a_question_in_other_words_finds_the_guide_before_the_design(checkout):
+@pytest.mark.parametrize(
+    ("question", "anchor"),
+    [("How do I delete a rented server?", "removing-nodes"), ("set up https", "https")],
+)
+def test_a_question_in_other_words_finds_the_guide_before_the_design(checkout, question, anchor):
     index = "# Manual\n\n## Start\n\n[Guide](guide.md)\n\n## Design\n\n[Design](design.md)\n"
     (checkout / "docs/contents.md").write_text(index)
     (checkout / "docs/design.md").write_text("# Design\n\n## Removing nodes\n\nRemove a node.\n")
-    write_guide(checkout, "It waits.\n\n## Removing nodes\n\nDrain it first.")
+    sections = [
+        "Removing nodes\n\nDrain it.",
+        "Scale up\n\nSet the replicas.",
+        "HTTPS\n\nIt is on.",
+    ]
+    write_guide(checkout, "\n\n## ".join(["It waits.", *sections]))
     site = build_site(checkout, checkout / "build")
 
     def answer_from_disk(route):
@@ -53,9 +62,29 @@ def test_a_question_in_other_words_finds_the_guide_before_the_design(checkout):
         page.context.route("**", answer_from_disk)
         page.goto("http://127.0.0.1/site/design/")
         page.get_by_role("button", name="Search").click()
-        page.get_by_role("searchbox").fill("How do I delete a rented server?")
+        page.get_by_role("searchbox").fill(question)
         first = page.locator("#search a").first.get_attribute("href")
-    assert first == "http://127.0.0.1/site/guide/#removing-nodes"
+    assert first == f"http://127.0.0.1/site/guide/#{anchor}"
+
+
+def test_each_symptom_is_indexed_by_itself_unless_it_only_links_to_a_section(checkout):
+    rows = "| it is slow | Add replicas. |\n| it waits | [Waiting](#up---wait) |"
+    write_guide(checkout, f"## Faults\n\n| symptom | what to do |\n|---|---|\n{rows}")
+    build_site(checkout, checkout / "build")
+    records = [record.read_text() for record in checkout.glob("build/sections/*")]
+    [slow] = [record for record in records if "<h1>it is slow</h1>" in record]
+    assert 'content="./guide/#faults"' in slow
+    assert "Add replicas." in slow
+    assert not any("<h1>it waits</h1>" in record for record in records)
+
+
+@pytest.mark.parametrize("link", ["#faults", "README.md"])
+def test_a_symptom_that_only_links_to_a_section_is_indexed_with_that_section(checkout, link):
+    write_guide(checkout, f"## Faults\n\n| symptom | cure |\n|---|---|\n| it waits | [a]({link}) |")
+    build_site(checkout, checkout / "build")
+    records = [record.read_text() for record in checkout.glob("build/sections/*")]
+    [target] = [record for record in records if '"symptoms">it waits<' in record]
+    assert ("<h1>The basics</h1>" if link == "README.md" else "<h1>Faults</h1>") in target
 
 
 def test_a_broken_anchor_fails_the_build(checkout, capfd):
