@@ -11,6 +11,8 @@ import pytest
 
 from tests.e2e.cluster import HOST_NETWORK, IMAGE, eventually
 
+pytestmark = pytest.mark.release
+
 HOSTS = (3, 0)
 
 STACK = f"""

@@ -21,6 +21,7 @@ from tests.e2e.cluster import LONGEST_COMMAND, Cluster, eventually
 COMPOSE = shutil.which("docker-compose")
 
 pytestmark = [
+    pytest.mark.release,
     pytest.mark.skipif(COMPOSE is None, reason="needs docker-compose"),
 ]
 

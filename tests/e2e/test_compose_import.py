@@ -17,6 +17,7 @@ from tests.e2e.cluster import eventually
 COMPOSE = shutil.which("docker-compose")
 
 pytestmark = [
+    pytest.mark.release,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not postgres.HOME.exists(), reason="needs PostgreSQL"),
     pytest.mark.skipif(COMPOSE is None, reason="needs docker-compose"),

@@ -13,9 +13,12 @@ from tests.e2e.cluster import IMAGE, LONGEST_COMMAND, eventually
 
 COMPOSE = shutil.which("docker-compose")
 
-pytestmark = pytest.mark.skipif(
-    COMPOSE is None or not postgres.HOME.exists(), reason="needs docker-compose and PostgreSQL"
-)
+pytestmark = [
+    pytest.mark.release,
+    pytest.mark.skipif(
+        COMPOSE is None or not postgres.HOME.exists(), reason="needs docker-compose and PostgreSQL"
+    ),
+]
 
 HOSTS = (1, 1)
 

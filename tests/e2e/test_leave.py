@@ -15,6 +15,8 @@ from swarmlet.playground.playground import PlaygroundOptions
 from tests.e2e.cluster import NO_STALLS, Cluster, diagnosed, eventually
 from tests.e2e.conftest import ENGINES, engines_of
 
+pytestmark = pytest.mark.release
+
 Defer = Callable[..., object]
 Host = dict[str, list[str]]
 

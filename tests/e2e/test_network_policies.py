@@ -27,6 +27,7 @@ from tests.e2e.policy_lab import (
 )
 
 pytestmark = [
+    pytest.mark.release,
     pytest.mark.skipif(not find_haproxy(), reason="needs haproxy"),
 ]
 

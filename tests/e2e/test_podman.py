@@ -10,6 +10,7 @@ from tests.e2e import mounted_files
 from tests.e2e.cluster import FOREVER, IMAGE, Cluster, eventually
 
 pytestmark = [
+    pytest.mark.release,
     pytest.mark.skipif(not shutil.which("podman"), reason="needs podman 5.4 or newer"),
 ]
 

@@ -15,6 +15,8 @@ from swarmlet.features.https.proxy.haproxy import find_haproxy
 
 from tests.e2e.cluster import PATIENCE, eventually
 
+pytestmark = pytest.mark.release
+
 HOSTS = (1, 1)
 SERVER = ("sh", "-c", "mkdir /w; echo -n $VERSION >/w/index.html; exec httpd -f -h /w -p $PORT")
 

@@ -8,6 +8,8 @@ import pytest
 from tests.e2e.cluster import IMAGE, Cluster, eventually
 from tests.e2e.visitor import Visitors
 
+pytestmark = pytest.mark.release
+
 #: Managers and workers of its playground.
 HOSTS = (1, 2)
 

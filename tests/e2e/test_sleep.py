@@ -8,6 +8,8 @@ import pytest
 
 from tests.e2e.cluster import IMAGE, PATIENCE, eventually
 
+pytestmark = pytest.mark.release
+
 #: Managers and workers of its playground.
 HOSTS = (3, 0)
 

@@ -18,6 +18,7 @@ from tests.e2e import postgres
 from tests.e2e.cluster import eventually
 
 pytestmark = [
+    pytest.mark.release,
     pytest.mark.timeout(600),
     pytest.mark.skipif(not postgres.HOME.exists(), reason="needs PostgreSQL"),
 ]
@@ -197,7 +198,6 @@ def deploy_again(lab, manager):
     assert tasks() == before
 
 
-@pytest.mark.release
 def test_import_to_other_machines_and_its_undo_keep_all_database_rows(lab):
     hosts, cluster = lab.hosts, lab.hosts.client("m2")
     lab.form("m2", "w2", 2377)

@@ -16,6 +16,8 @@ import pytest
 
 from tests.e2e.cluster import HEALTH_INTERVAL, IMAGE, PATIENCE, Cluster, eventually
 
+pytestmark = pytest.mark.release
+
 #: Managers and workers of its playground.
 HOSTS = (1, 1)
 

@@ -1,11 +1,14 @@
 """A small cluster of hollow nodes goes through the benchmark's scenarios. Times do not count."""
 
+import pytest
 from scripts.benchmarks.hollow import scenarios, stacks
 from scripts.benchmarks.hollow.cluster import HollowCluster
 from swarmlet.client.api import encode_filters
 from swarmlet.model.basic_labels import DOWN_AFTER
 
 from tests.needs import needs
+
+pytestmark = pytest.mark.release
 
 SIZE = scenarios.ClusterSize(nodes=12, tasks=24)
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.cases import few_of
 from tests.commands.outages import take_down
 from tests.commands.stacks.shop import Shop
 from tests.sim.cluster.engine import LISTENS_AFTER
@@ -47,7 +48,7 @@ def run_or_act(shop, step):
         shop.run(step)
 
 
-@pytest.mark.parametrize("is_update", [False, True])
+@pytest.mark.parametrize("is_update", few_of([False, True], always=[True]))
 @pytest.mark.parametrize(
     ("away", "back"),
     [

@@ -5,6 +5,7 @@ from contextlib import contextmanager
 import pytest
 import trio
 
+from tests.cases import few_of
 from tests.commands.stacks.shop import DEPLOY, Shop, error_of
 
 GOOD = {"services": {"api": {"image": "app:2"}}}
@@ -183,7 +184,7 @@ def test_the_time_without_power_does_not_count_as_running_without_a_crash(shop, 
 
 @pytest.mark.parametrize("repeats_at", [0, 72])
 @pytest.mark.parametrize("fault", ["power_off", "kill"])
-@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("workers", few_of([1, 2], always=[1]))
 def test_a_repeated_deployment_fails_across_an_outage_of_the_worker(
     make_cluster, workers, fault, repeats_at
 ):

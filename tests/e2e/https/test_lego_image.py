@@ -9,6 +9,7 @@ import tarfile
 import urllib.request
 from contextlib import contextmanager
 
+import pytest
 import trustme
 from swarmlet.features.https.proxy.haproxy import find_haproxy
 
@@ -19,7 +20,7 @@ from tests.needs import needs
 from tests.ports import free_port
 
 LEGO = shutil.which("lego")
-pytestmark = needs("pebble", "haproxy", "knotd", "lego")
+pytestmark = [pytest.mark.release, *needs("pebble", "haproxy", "knotd", "lego")]
 
 #: Managers and workers of its playground.
 HOSTS = (1, 1)

@@ -12,6 +12,7 @@ from swarmlet.runtime.clock import SECOND
 from swarmlet.state import formats
 from swarmlet.state.commands import ChangeTasks, ReportTasks, TaskReport
 
+from tests.cases import few_of
 from tests.fakes.deployers import current_node
 from tests.fakes.stacks import StackWorld, member
 from tests.fakes.world import a_network
@@ -503,8 +504,8 @@ def test_a_drained_replica_that_cannot_start_does_not_fail_a_version_that_runs_e
     assert (world.images(), world.named(WEB).is_on_trial) == ({WEB: NEW}, False)
 
 
-@pytest.mark.parametrize("main_update", [ROLLS_BACK, MONITORED])
-@pytest.mark.parametrize("sidecar_update", [ROLLS_BACK, MONITORED])
+@pytest.mark.parametrize("main_update", few_of([ROLLS_BACK, MONITORED], always=[ROLLS_BACK]))
+@pytest.mark.parametrize("sidecar_update", few_of([ROLLS_BACK, MONITORED], always=[MONITORED]))
 @pytest.mark.parametrize("crashing", [WEB, LOG])
 @pytest.mark.parametrize("moves", [False, True])
 @pytest.mark.parametrize(("seconds", "images"), [(120, [NEW, "log:2"]), (720, [OLD, "log:1"])])
