@@ -9,10 +9,13 @@ from tests.sim.cluster.checks import broken_slots, is_broken
 #: Seconds for the cluster and its operator to put everything right.
 SETTLES_WITHIN = 240.0
 
-#: Limits for an idle daemon: its trio tasks, and its connections per node. A leader of three
-#: nodes has about 140 tasks, however long it has run, and each further node adds about ten.
-MAX_TASKS = 170
+#: The connections of an idle daemon, for each node.
 MAX_STREAMS = 5
+
+#: The trio tasks of an idle daemon, besides those for its managers, connections and assigned
+#: tasks. A leader has about 115, however long it has run.
+MAX_OWN_TASKS = 135
+TASKS_PER_MANAGER = 5
 
 CALLS = "swarmlet-bulk/1"
 
@@ -163,6 +166,7 @@ def _leftover(world) -> str:
     for task in view.tasks():
         if view.service(task.service_id) is None:
             return f"left over: task {task.name} of a removed service"
+    managers = sum(machine.manager is not None for machine in world.machines.values())
     for machine in world.machines.values():
         tasks = {f"/{task.name}" for task in view.tasks_on_node(machine.node_id)}
         containers = {container["Name"] for container in machine.engine.containers.values()}
@@ -176,7 +180,7 @@ def _leftover(world) -> str:
         if max(for_calls, len(streams) - for_calls) > MAX_STREAMS * (1 + len(world.machines)):
             return f"left over on {machine}: {len(streams)} connections"
         count = _count_tasks(machine.process.nursery)
-        if count > MAX_TASKS + 2 * len(containers):
+        if count > MAX_OWN_TASKS + TASKS_PER_MANAGER * managers + len(streams) + 2 * len(tasks):
             return f"left over on {machine}: {count} tasks of the event loop"
     return ""
 
