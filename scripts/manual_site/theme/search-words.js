@@ -10,6 +10,9 @@ export const FILLERS = new Set(
   work works would you your`.split(/\s+/),
 );
 
+// When a fault happened says nothing about it, and "last night" would find the nightly jobs.
+export const TIMES = /\b(last (night|week)|this morning|yesterday|today|suddenly|anymore)\b/g;
+
 // These count as one word. Or "set up HTTPS" would find each heading that has "set" and "up".
 export const TWO_WORD_VERBS =
   /\b(?=set up|back up|clean up|roll back|roll out)(\w+) (up|back|out)\b/g;

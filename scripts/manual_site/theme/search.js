@@ -4,7 +4,7 @@
 // lacks. So each word is looked up by itself, with its synonyms, and the scores are added.
 
 import * as pagefind from "./pagefind/pagefind.js";
-import { FILLERS, SYNONYMS, TWO_WORD_VERBS } from "./search-words.js";
+import { FILLERS, SYNONYMS, TIMES, TWO_WORD_VERBS } from "./search-words.js";
 
 // The kinds of section, which search.py names. Most questions ask for the usual case, with which a
 // guide opens.
@@ -30,7 +30,7 @@ for (const [kind, weight] of Object.entries(KIND_WEIGHTS)) {
 }
 
 function wordsOf(question) {
-  const plain = question.toLowerCase().replace(/['’]\w*/g, "");
+  const plain = question.toLowerCase().replace(/['’]\w*/g, "").replace(TIMES, "");
   const words = plain.replace(TWO_WORD_VERBS, "$1$2").match(/[\p{L}\p{N}_]+/gu) ?? [];
   const telling = words.filter((word) => !FILLERS.has(word));
   return [...new Set(telling.length ? telling : words)];
