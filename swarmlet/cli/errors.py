@@ -69,8 +69,7 @@ _GRPC: Final = re.compile(r"^rpc error: code = \w+ desc = ")
 
 #: The default advice by error code, for errors that have none of their own.
 _ADVICE: Final = {
-    "not-found": "check the name; the ls of its kind shows what exists, such as "
-    "swarmlet service ls or swarmlet secret ls",
+    "not-found": "check the name against a list, such as swarmlet service ls or swarmlet secret ls",
     "conflict": "check the object, then repeat the command",
     "not-a-manager": "run it on a manager; if this machine is in no cluster: swarmlet init or "
     "swarmlet join",
