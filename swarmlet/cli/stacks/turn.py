@@ -204,17 +204,20 @@ class Turn:
     def _wait_unless_idle(self, timeout: float | None) -> None:
         """Wait in line. A command without a step to take first asks the manager to let it pass."""
         plan = self.preview()
-        # No plan gives way to a command that asks for nothing new.
-        changes_nothing = plan is not None and plan.changes_nothing
-        is_idle = plan is not None and changes_nothing and plan.writes_nothing
+        is_idle = plan is not None and plan.changes_nothing and plan.writes_nothing
         if self.has_waited or not is_idle:
-            self._wait(TurnRequest(kind=self.kind, changes_nothing=changes_nothing), timeout)
+            self._join_line(plan)
+            self._wait(timeout)
             self.check_again()
 
-    def _wait(self, place: TurnRequest, timeout: float | None) -> None:
-        app = self._app
+    def _join_line(self, plan: PlanPreview | None) -> None:
+        """Take or keep a place. No work gives way to a command that asks for nothing new."""
+        place = TurnRequest(kind=self.kind, changes_nothing=bool(plan and plan.changes_nothing))
         self.has_waited = self._is_in_line = True
-        next(poll(app, lambda: self.ask(plan_routes.JOIN_LINE, place)))
+        next(poll(self._app, lambda: self.ask(plan_routes.JOIN_LINE, place)))
+
+    def _wait(self, timeout: float | None) -> None:
+        app = self._app
         shown = ""
         for progress in poll(app, lambda: self.ask(plan_routes.PROGRESS, ProgressQuery()), timeout):
             if progress.state != PlanState.WAITING:
@@ -223,10 +226,13 @@ class Turn:
                     why=progress.failure.message if progress.failure else "",
                     advice=f"see {self._history()}, then repeat the command",
                 )
-            self.ahead = progress.ahead
+            earlier, self.ahead = self.ahead, progress.ahead
             if not self.ahead:
                 self.jobs_run = progress.jobs_run
                 return
+            # What was new beside one plan is a repetition of the next, and the other way round.
+            if earlier[:1] != self.ahead[:1] and (plan := self.preview()):
+                self._join_line(plan)
             if self.ahead[0].id != shown:
                 shown = self.ahead[0].id
                 app.note(f"{self.stack}: waiting for {self._describe_line()}")

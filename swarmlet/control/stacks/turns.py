@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from swarmlet.control.stacks import verdict
 from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.verdict import Readiness
-from swarmlet.model.dependencies import dependencies_in
+from swarmlet.model.dependencies import dependencies_in, reachable
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER, Service
 from swarmlet.model.schedules.labels import is_unscheduled_job
@@ -54,6 +54,23 @@ def may_be_changed_by(work: Plan | Deployment, is_concerned: Callable[[str], boo
         return not work.changes_nothing  # its steps are not known yet
     steps = (s for s in work.pending() if s.changes_service or s.action is StepAction.STOP)
     return any(is_concerned(step.service) for step in steps)
+
+
+def steps_in_place_of(running: Plan, asked: set[str]) -> dict[str, PlanStep]:
+    """A plan's remaining steps that a command for the ``asked`` services could not take sooner.
+
+    With ``--no-deps``, a command starts a service that the plan holds back for a stuck one.
+    """
+    to_run = {step.service: step for step in running.steps if step.action is StepAction.RUN}
+
+    def awaited_by(name: str) -> list[str]:
+        needs = to_run[name].after if name in to_run else ()
+        return [need.service for need in needs if need.service in to_run]
+
+    def awaits_only_asked(step: PlanStep) -> bool:
+        return all(name in asked for name in reachable(awaited_by(step.service), awaited_by))
+
+    return {step.service: step for step in running.pending() if awaits_only_asked(step)}
 
 
 def unfinished_version(view: StoreView, stack: str) -> Deployment | None:
@@ -108,10 +125,11 @@ def _settled_by(view: StoreView, stack: str, plan: Plan) -> set[str]:
     if version is None or plan.kind is not PlanKind.DEPLOYMENT:
         return set()
     # To run a job again changes nothing. Else a watchdog's ``up`` would reject a slow release.
-    return {name for name, change in version.changes.items() if _changes_settings(change)}
+    return {name for name, change in version.changes.items() if changes_settings(change)}
 
 
-def _changes_settings(change: ServiceChange) -> bool:
+def changes_settings(change: ServiceChange) -> bool:
+    """Whether a change does more than run its service again."""
     before = decode_spec(change.before)
     after = decode_spec(change.after)
     return before is None or after is None or not _only_runs_again(before, after)

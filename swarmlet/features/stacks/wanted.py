@@ -1,6 +1,6 @@
 """``/swarmlet/stacks/{name}/deploy`` and ``preview``: plans the way to a stack's wanted specs."""
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection
 from functools import partial
 from typing import Final, TypeVar
 
@@ -13,6 +13,7 @@ from swarmlet.api.core import bodies, shapes
 from swarmlet.api.handler import ApiCall
 from swarmlet.api.routes import services
 from swarmlet.api.routing import typed_route
+from swarmlet.control.stacks import turns
 from swarmlet.control.stacks.addresses import require_addresses
 from swarmlet.control.stacks.passing import may_pass, renews_login
 from swarmlet.control.stacks.points.draft import draft_point
@@ -227,7 +228,7 @@ def _changes_nothing(
     No work gives way to such a deployment, so a start, a removal and a new login count as changes.
     """
     running = running_plan(view, stack)
-    coming: Mapping[str, PlanStep] = {s.service: s for s in running.pending()} if running else {}
+    coming = turns.steps_in_place_of(running, {s.service for s in planned.steps}) if running else {}
     leaving = {name for name, step in coming.items() if step.action is StepAction.REMOVE}
     if (version := current(view, stack)) and version.state.is_open:
         leaving.update(version.obsolete)

@@ -63,6 +63,7 @@ class StackTurns(ApiBody, frozen=True, kw_only=True):
 class TurnRequest(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     kind: PlanKind
     #: As its preview says. A plan that waits for a task's health gives way only if this is false.
+    #: Send it again, with a new preview, whenever other work has begun.
     changes_nothing: bool | None = None
 
 

@@ -54,7 +54,11 @@ _FORGOTTEN_AFTER: Final = 3600 * SECOND
 def _join_line(store: Store, command: JoinLine, _now: Instant) -> Outcome:
     if store.effective_format < formats.V0_6:
         return STALE
-    if find_plan(store, command.stack, command.plan.id):
+    if known := find_plan(store, command.stack, command.plan.id):
+        # It keeps its place, and may be behind other work by now.
+        renewed = replace(known, changes_nothing=command.plan.changes_nothing)
+        if known.state is PlanState.WAITING and renewed != known:
+            store_plan(store, command.stack, renewed)
         return None
     if len(open_plans(store, command.stack)) >= MAX_LINE:
         message = f"{MAX_LINE} commands wait for stack {command.stack} already"
