@@ -14,6 +14,7 @@ from swarmlet.cli.common.polling import poll
 from swarmlet.cli.common.table import Column, TableRow, print_table
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, UsageError
+from swarmlet.cli.service.wait import CrashLogs
 from swarmlet.cli.stacks.failed_log import print_failed_log
 from swarmlet.model.api.work import Work, WorkState
 from swarmlet.model.quantities import NANOS
@@ -56,13 +57,20 @@ def follow(app: App, name: str, timeout: str) -> None:
     work = _choose(listed, name)
     if work.is_open:
         app.note(one_line(f"following {_with_author(work)}"))
+        show_crashes = CrashLogs(app).show_named
         try:
-            work = follow_work(app, work, limit, earlier=listed)
+            work = follow_work(app, work, limit, earlier=listed, show_crashes=show_crashes)
         except KeyboardInterrupt:
             app.note(one_line(f"{work.title} goes on"))
             raise
         # Not for work that had ended before: the last crash might be that of a later version.
         print_failed_log(app, work.failed_service, _timestamp(work.began_at))
+    if work.early_failure:
+        raise DidNotConverge(
+            f"{_with_author(work)} goes on, but {work.failed_service} has failed",
+            why=one_line(work.early_failure),
+            advice=f"swarmlet service why {work.failed_service}",
+        )
     if work.state != WorkState.SUCCEEDED:
         ending = "stopped halfway" if work.state == WorkState.HALFWAY else "failed"
         message = f"{_with_author(work)} has {ending}{_age_of_end(work)}"

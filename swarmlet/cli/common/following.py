@@ -1,6 +1,6 @@
 """Follows a long-running operation of any kind until it ends."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
 
@@ -30,9 +30,14 @@ def fetch_work(app: App, name: str = "") -> Sequence[Work]:
 
 
 def follow_work(
-    app: App, work: Work, limit: float | None = None, *, earlier: Sequence[Work] = ()
+    app: App,
+    work: Work,
+    limit: float | None = None,
+    *,
+    earlier: Sequence[Work] = (),
+    show_crashes: Callable[[Sequence[str]], None] = lambda _services: None,
 ) -> Work:
-    """Print an operation's progress until it ends, and return its final record, even if failed.
+    """Print an operation's progress until it ends or has a failure, and return its last record.
 
     ``earlier`` has the records that were listed before; an ended one of them is not the outcome.
     Raises DidNotConverge after ``limit`` seconds.
@@ -55,9 +60,12 @@ def follow_work(
         work = news[0]
         if not work.is_open:
             return replace(work, ended_at=Instant(0))  # its user has seen when
+        if work.early_failure:
+            return work
         if work.details != shown:
             shown = work.details
             app.note(app.local_times(one_line(shown)))
+        show_crashes(work.crashing)
         app.sleep(_PAUSE)
     raise DidNotConverge(
         f"{work.title} did not end within {limit:g} s, and goes on",

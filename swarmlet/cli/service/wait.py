@@ -5,7 +5,7 @@ import os
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from math import ceil, inf
 from typing import Final, Protocol
 
@@ -19,12 +19,14 @@ from swarmlet.cli.service.convergence import (
     ServiceProgress,
     TaskProblem,
     fetch_all_progress,
+    fetch_progress,
     fetch_shortages,
     with_failing_checks,
     without_placed,
 )
 from swarmlet.cli.service.older_crashes import RepeatedCrashes, RepeatedRuns
 from swarmlet.display.last_lines import LAST_LINES, failing_task
+from swarmlet.errors import SwarmletError
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.outcomes import OutcomeCause
@@ -140,6 +142,12 @@ class CrashLogs:
                     view.print_line(f"the tasks of {status.name} keep ending:")
                 for line in lines:
                     view.print_line(line)
+
+    def show_named(self, names: Iterable[str]) -> None:
+        """As :meth:`show`, for a command that knows only which services keep crashing."""
+        for name in (each for each in names if each not in self._printed):
+            with suppress(SwarmletError):  # it may have been removed meanwhile
+                self.show(PlainProgress(self._app), [fetch_progress(self._app.client, name)[1]])
 
 
 def wait_for_convergence(  # noqa: PLR0913 - options by keyword

@@ -109,7 +109,11 @@ class Aftermath:
                 error, "another deployment began before it was taken back", self._history_advice
             )
             return
-        outcome = rollback.follow(app, stack, undo.id, timeout=None)
+        try:
+            outcome = rollback.follow(app, stack, undo.id, timeout=None)
+        except DidNotConverge as early:
+            add_outcome(error, f"{early.message}: {early.why}", self._history_advice)
+            return
         if outcome.state in OPEN_STATES:
             result = "it is taken back when its stopped services start"
             add_outcome(error, result, self._command("start"))

@@ -9,19 +9,18 @@ from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.loose_journals import warn_of_journals_of_stack
 from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT, YES, F
 from swarmlet.cli.common.polling import poll
-from swarmlet.cli.common.services import advised_command, list_services
+from swarmlet.cli.common.services import advised_command
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, UnsupportedCommand
 from swarmlet.cli.https.route import print_urls
-from swarmlet.cli.service.convergence import ServiceProgress, parse_progress
-from swarmlet.cli.service.wait import CrashLogs, PlainProgress
+from swarmlet.cli.service.wait import CrashLogs
 from swarmlet.cli.stacks import withdrawn
 from swarmlet.cli.stacks.failed_log import print_failed_log
 from swarmlet.cli.stacks.history import no_history, read_history
 from swarmlet.cli.stacks.points import describe_loss
 from swarmlet.cli.stacks.stored_dotenv import stored_variables
 from swarmlet.cli.stacks.turn import read_turns
-from swarmlet.client.api import encode_filters, if_route_is_unknown
+from swarmlet.client.api import if_route_is_unknown
 from swarmlet.client.typed import ask, find
 from swarmlet.display.changes import OPEN_STATES, names_only, summarize_fields
 from swarmlet.errors import FailedPrecondition
@@ -38,7 +37,7 @@ from swarmlet.model.api.stacks import (
 )
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.https.routes import PREFIX as ROUTE_PREFIX
-from swarmlet.model.naming import AS_COMPOSE_LABEL, STACK_LABEL
+from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.origins import has_read_stored_dotenv
 from swarmlet.runtime.clock import format_time
 from swarmlet.runtime.private_values import without_values
@@ -303,8 +302,15 @@ def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -
         if line and line not in shown:
             shown.add(line)
             app.note(line)
-        if record.waits_for:  # while a crash has an excuse, the end may be ten minutes away
-            crash_logs.show(PlainProgress(app), _crashing_services(app, stack, record))
+        if record.early_failure:
+            print_failed_log(app, record.failed_service or "", record.started_at)
+            raise DidNotConverge(
+                f"the rollback of {stack} goes on, but {record.failed_service} has failed",
+                why=record.early_failure,
+                advice=f"swarmlet service why {record.failed_service}",
+            )
+        # While a crash has an excuse, the end may be ten minutes away.
+        crash_logs.show_named(record.crashing)
         if timeout is not None and app.monotonic() - start > timeout:
             raise DidNotConverge(
                 f"the rollback of {stack} did not end within {timeout:.0f} s",
@@ -318,15 +324,6 @@ def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -
     except KeyboardInterrupt:
         app.note(f"the rollback continues; follow it with: swarmlet work follow {stack}")
         raise
-
-
-def _crashing_services(app: App, stack: str, record: DeploymentProgress) -> list[ServiceProgress]:
-    """The services whose present version keeps crashing, once a rollback has written them all."""
-    if record.state == DeploymentState.APPLYING:
-        return []  # the crashes may be those of the version that is being undone
-    query = {"health": "true", **encode_filters(label=[f"{STACK_LABEL}={stack}"])}
-    outcomes = ((service, service.health.outcome) for service in list_services(app, query))
-    return [parse_progress(service) for service, own in outcomes if own and own.crashes > 1]
 
 
 def _outcome_without_record(app: App, stack: str) -> DeploymentReport:

@@ -97,15 +97,15 @@ class StepExecutor:
         for step in pending.values():
             yield from ((step, each) for each in self._unmet(step) if each.service not in pending)
 
-    def failure_beside_wait(self) -> Verdict | None:
-        """A service whose outcome is failed, while the remaining steps wait for others."""
+    def failures_beside_wait(self) -> Iterator[Verdict]:
+        """The services whose outcome is failed, while the remaining steps wait for others.
+
+        An atomic plan ends at once instead. Any other goes on, or a migration would lack its
+        program.
+        """
         awaited = {verdict.progress for _, verdict in self.unmet_dependencies()}
-        if not awaited or Readiness.FAILED in awaited:
-            return None
-        names = (service.spec.name for service in self._judge.services())
-        verdicts = (self._judge.of_step(name).of(name) for name in names)
-        # Without a cause it is a change by hand, which may be undone before the plan ends.
-        return next((v for v in verdicts if v.progress is Readiness.FAILED and v.cause), None)
+        if awaited and Readiness.FAILED not in awaited and not self._judge.is_atomic:
+            yield from self._judge.failures()
 
     def _is_still_stopping(self, service: Service) -> bool:
         return self._judge.of_ending(service.id).progress > Readiness.RUNNING

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from swarmlet.control.releases.status import awaits_promotion
 from swarmlet.control.sidecars.versions import release_owner
-from swarmlet.control.stacks import cleanup, conditions, pulls, turns, waiting
+from swarmlet.control.stacks import cleanup, pulls, turns, waiting
 from swarmlet.control.stacks.executor import StepExecutor
 from swarmlet.control.stacks.files import unused_files
 from swarmlet.control.stacks.last_steps import LastSteps
@@ -21,9 +21,7 @@ from swarmlet.control.stacks.points.draft import point_of_plan
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
-from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.return_points import PointState, ReturnPoint
-from swarmlet.model.service_health import SlotProblemCause
 from swarmlet.model.stack_plans import (
     FailureCause,
     Goal,
@@ -241,14 +239,9 @@ class PlanRunner:
 
     def _has_had_its_time(self, service: Service, verdict: Verdict) -> bool:
         """Whether a started service has exited for good, or has been waited for long enough."""
-        health = self._judge.health(service)
-        is_undone = health.automatic and service.written > self._plan.began_index
-        has_started = conditions.has_had_processes(self._view, service, health) and not is_undone
-        if verdict.cause in {OutcomeCause.CRASH_LOOP, OutcomeCause.ENDLESS}:
-            return True
         if verdict.progress is Readiness.FAILED:
-            final = {SlotProblemCause.ENDED, SlotProblemCause.FAILED}
-            return has_started and any(reason.cause in final for reason in health.reasons)
+            return self._judge.is_tolerated(verdict)
+        has_started = self._judge.has_started(service)
         return self._timers.lasted(service.id, self._now, holds=has_started) >= PATIENCE
 
     # --- the end ----------------------------------------------------------------------------------

@@ -1,5 +1,6 @@
 """Compares the outcomes of a running plan's services with what the plan waits for."""
 
+from collections.abc import Iterator
 from typing import Final
 
 from msgspec.structs import replace
@@ -12,6 +13,7 @@ from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.dependencies import Dependency
 from swarmlet.model.objects import Service
+from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.service_health import ServiceState, SlotProblemCause
 from swarmlet.model.specs import Resources, ServiceSpec
 from swarmlet.model.stack_plans import Goal, Plan, PlanKind, StepAction
@@ -143,6 +145,31 @@ class PlanJudge:
         if is_global and has_no_task and abs(self._now - service.updated_at) < NO_NODE:
             return Verdict(Readiness.STARTING, "it has no task yet")
         return None
+
+    def failures(self) -> Iterator[Verdict]:
+        """The verdicts on the services of the taken steps whose outcome is failed."""
+        names = (service.spec.name for service in self.services())
+        verdicts = (self.of_step(name).of(name) for name in names)
+        # Without a cause it is a change by hand, which may be undone before the plan ends.
+        return (each for each in verdicts if each.progress is Readiness.FAILED and each.cause)
+
+    def is_tolerated(self, failure: Verdict) -> bool:
+        """Whether the plan may succeed although a service has failed."""
+        service = self._view.service_by_name(failure.service)
+        if service is None or self._plan.goal is not Goal.STARTED:
+            return self._plan.goal is Goal.WRITTEN
+        # As in Compose, it is enough that the service has started.
+        if failure.cause in {OutcomeCause.CRASH_LOOP, OutcomeCause.ENDLESS}:
+            return True
+        final = {SlotProblemCause.ENDED, SlotProblemCause.FAILED}
+        has_ended = any(reason.cause in final for reason in self.health(service).reasons)
+        return has_ended and self.has_started(service)
+
+    def has_started(self, service: Service) -> bool:
+        """Whether a service has had processes, and has not rolled the plan's write back."""
+        health = self.health(service)
+        is_undone = health.automatic and service.written > self._plan.began_index
+        return conditions.has_had_processes(self._view, service, health) and not is_undone
 
     def lacks_room(self, name: str) -> bool:
         """Whether a service with reservations finds no node, although one meets its constraints."""

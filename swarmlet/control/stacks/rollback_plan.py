@@ -160,6 +160,12 @@ class RunningRollback:
         lines = (f"{step.service} waits for {verdict.service}" for step, verdict in unmet)
         return min(lines, default="")
 
+    def early_failure(self) -> Verdict | None:
+        """A restored service whose outcome is failed, while the remaining steps wait for others."""
+        if self._return or not self.describe_wait():
+            return None  # before its data is back, a service may crash for that reason
+        return next(self._judge.failures(), None)
+
     # --- the plan ---------------------------------------------------------------------------------
 
     def _restored_needs(self) -> Needs:

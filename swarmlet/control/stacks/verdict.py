@@ -1,6 +1,7 @@
 """Reads the outcomes of a deployment's services. The worst of them is that of the deployment."""
 
 import enum
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 from swarmlet.control import failure_texts, updater
@@ -104,6 +105,25 @@ def awaited_by(view: StoreView, stack: str, deployment: Deployment) -> list[Verd
         if (service := view.service_by_name(name))
     )
     return [each for each in verdicts if each.progress is not Readiness.RUNNING]
+
+
+def crashing(view: StoreView, names: Iterable[str]) -> tuple[str, ...]:
+    """Those of the named services in whose present version a replica has crashed repeatedly."""
+
+    def keeps_crashing(service: Service) -> bool:
+        outcome = view.outcomes.get(service.id)
+        if outcome is None or outcome.spec_version != service.spec_version:
+            return False
+        return any(incident.streak > 1 for incident in outcome.incidents)
+
+    services = filter(None, map(view.service_by_name, sorted(set(names))))
+    return tuple(service.spec.name for service in services if keeps_crashing(service))
+
+
+def crashing_in(view: StoreView, deployment: Deployment) -> tuple[str, ...]:
+    """The services of an open version that keep crashing, except those it has yet to write."""
+    is_written = deployment.state is not DeploymentState.APPLYING
+    return crashing(view, (*deployment.changes, *(deployment.services if is_written else ())))
 
 
 def written_failure(view: StoreView, deployment: Deployment) -> Verdict | None:

@@ -7,9 +7,10 @@ from urllib.parse import quote
 from msgspec.structs import replace
 
 from swarmlet.control.stacks import turns, verdict
+from swarmlet.control.stacks.executor import StepExecutor
 from swarmlet.control.stacks.plan_verdict import PlanJudge
 from swarmlet.control.stacks.rollback_plan import RunningRollback
-from swarmlet.control.stacks.verdict import Readiness
+from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.control.work.remainders import Remainder, find_remainder, undoing_of
 from swarmlet.model.api import plan_routes
 from swarmlet.model.api.work import Cancellation, Work, WorkState, WorkSubject, work_id
@@ -57,7 +58,8 @@ def stack_work(view: StoreView, stack: str, now: Instant, *, since: int) -> Iter
             work = _with_plan_end(view, work, ended_plan)
         elif version:
             was_cut_short = version.state is DeploymentState.FAILED and _was_overtaken(ended_plan)
-            work = _with_version(view, replace(work, was_overtaken=was_cut_short), version)
+            judged = _continuation(history, version) if ended_plan else version
+            work = _with_version(view, replace(work, was_overtaken=was_cut_short), judged)
         if remainder and remainder.id == ident:
             work = _with_remainder(work, remainder)
         yield work
@@ -140,10 +142,25 @@ def _open_plan(view: StoreView, stack: str, plan: Plan, now: Instant) -> Work:
     effect = "what it has changed stays, and a running job is not cut short"
     if judge.is_atomic:
         effect = "the cluster takes back what it has changed"
-    work = replace(work, details="; ".join(parts), cancellation=Cancellation(path, effect))
+    work = replace(
+        work,
+        details="; ".join(parts),
+        cancellation=Cancellation(path, effect),
+        crashing=verdict.crashing(view, (service.spec.name for service in judge.services())),
+    )
+    # A version fails even by what its command has not waited for.
+    failures = StepExecutor(view, plan, judge).failures_beside_wait()
+    counted = (each for each in failures if judge.version or not judge.is_tolerated(each))
+    work = _with_early_failure(work, next(counted, None))
     if any(each.progress is Readiness.IN_RELEASE for each in awaited):
         return work  # its steps may be meant to last for days
     return replace(work, overdue_at=_overdue_at(plan.began_at, plan.timeout))
+
+
+def _with_early_failure(work: Work, failure: Verdict | None) -> Work:
+    if failure is None:
+        return work
+    return replace(work, early_failure=failure.plain_reason, failed_service=failure.service)
 
 
 def _with_plan_end(view: StoreView, work: Work, plan: Plan) -> Work:
@@ -170,6 +187,22 @@ def _failed(view: StoreView, work: Work, reason: str, service: str = "") -> Work
 
 
 # --- versions -------------------------------------------------------------------------------------
+
+
+def _continuation(history: Sequence[Deployment], version: Deployment) -> Deployment:
+    """The version that has the result of a written one: itself, or a later one with its settings.
+
+    Otherwise an ``up`` that only runs a job again would make a colleague's deployment a failure.
+    """
+    names = set(version.services)
+    for later in (each for each in history if each.number > version.number):
+        changes = (change for name, change in later.changes.items() if name in names)
+        awaits_all = later.inferred or names.issubset(later.services)
+        is_continued = awaits_all and not any(map(turns.changes_settings, changes))
+        if version.state is not DeploymentState.SUPERSEDED or not is_continued:
+            break
+        version = later
+    return version
 
 
 def _with_version(view: StoreView, work: Work, version: Deployment) -> Work:
@@ -218,6 +251,7 @@ def _open_version(view: StoreView, work: Work, version: Deployment) -> Work:
     elif version.is_rollback:
         order = RunningRollback(view, stack, version, version.written_at)
         details = order.describe_wait() or details
+        work = _with_early_failure(work, order.early_failure())
         if jobs := order.awaited_jobs:
             overdue_at = Instant(version.started_at + OVERDUE_BEHIND_JOB)
             advice = f"wait, or end the job: swarmlet stop {jobs[min(jobs)]}"
@@ -228,6 +262,7 @@ def _open_version(view: StoreView, work: Work, version: Deployment) -> Work:
         ended_at=Instant(0),
         overdue_at=overdue_at,
         why_it_goes_on=reason,
+        crashing=verdict.crashing_in(view, version),
         advice=advice,
         is_gone_when_done=is_written and not version.has_changes,
     )

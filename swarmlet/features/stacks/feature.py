@@ -25,6 +25,7 @@ from swarmlet.control.stacks.supervisor import begin_rollback
 from swarmlet.control.stacks.verdict import (
     Readiness,
     Verdict,
+    crashing_in,
     failed_service,
     judge,
     written_failure,
@@ -219,11 +220,16 @@ async def inspect_deployment(call: ApiCall, _: Nothing) -> DeploymentProgress:
         waits_for=verdict.reason,
         in_release=verdict.progress is Readiness.IN_RELEASE,
         awaits_start=verdict.progress is Readiness.STOPPED,
+        crashing=crashing_in(view, deployment) if is_open else (),
         proven_before=standing_of(view, stack).proven_before(deployment.number),
     )
     if deployment.state is DeploymentState.APPLYING and deployment.returns_to is not None:
         order = RunningRollback(view, stack, deployment, call.backend.now())
         progress = replace(progress, next_waits_for=order.describe_wait())
+        if failed := order.early_failure():
+            progress = replace(
+                progress, early_failure=failed.plain_reason, failed_service=failed.service
+            )
     return progress
 
 

@@ -317,8 +317,7 @@ async def report(call: ApiCall, *, known: int = 0) -> PlanProgress:
             awaited_pulls=tuple(pull.service.spec.name for pull in pulls_of(unfiltered, whole)),
             awaited_one_offs=tuple(turns.awaited_one_offs(unfiltered, plan)),
         )
-        if plan.goal is Goal.SERVING:
-            progress = _with_outlook(progress, call, plan)
+        progress = _with_outlook(progress, call, plan)
     version = next((each for each in view.deployments.get(stack, ()) if each.id == plan.id), None)
     progress = replace(
         progress,
@@ -360,9 +359,11 @@ def _with_outlook(progress: PlanProgress, call: ApiCall, plan: Plan) -> PlanProg
     view = call.backend.view()
     judge = PlanJudge(view, call.params["name"], plan, call.backend.now())
     if judge.pending:
-        # An atomic plan ends at once. Any other goes on, or a migration would lack its program.
-        failed = None if judge.is_atomic else StepExecutor(view, plan, judge).failure_beside_wait()
+        failures = StepExecutor(view, plan, judge).failures_beside_wait()
+        failed = next((each for each in failures if not judge.is_tolerated(each)), None)
         return replace(progress, early_failure=failed and _failure_report(failure_by(failed)))
+    if plan.goal is not Goal.SERVING:
+        return progress
     if any(judge.of_step(name).progress is not Readiness.RUNNING for name in judge.steps):
         return progress
     if unproven := judge.unproven_recovery():

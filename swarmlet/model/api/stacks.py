@@ -63,6 +63,10 @@ class DeploymentProgress(DeploymentReport, frozen=True, kw_only=True):
     awaits_start: bool = False
     #: What keeps a rollback from writing its next service.
     next_waits_for: str = ""
+    #: Why ``failed_service`` has failed, while a rollback goes on with its other steps.
+    early_failure: str = ""
+    #: The services whose tasks keep crashing.
+    crashing: tuple[str, ...] = ()
     #: The last proven version before it; 0 if there is none, None from swarmlet 0.6 and older.
     proven_before: int | None = None
 

@@ -78,6 +78,10 @@ class Work(ApiBody, frozen=True, kw_only=True):
     was_overtaken: bool = False
     #: The name of the service that made it fail.
     failed_service: str = ""
+    #: Why that service has failed, while the work goes on with the steps that do not need it.
+    early_failure: str = ""
+    #: The services that it waits for, and whose tasks keep crashing.
+    crashing: tuple[str, ...] = ()
 
     @property
     def is_open(self) -> bool:

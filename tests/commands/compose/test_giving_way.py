@@ -100,6 +100,47 @@ def test_a_deployment_without_a_node_gives_way_to_an_up_that_starts_a_stopped_se
     assert "another command waits" in error_of(shop.cluster.finish(first))
 
 
+def test_a_stuck_deployment_gives_way_to_an_up_that_starts_a_service_which_it_holds_back(shop):
+    def write(db):
+        shop.write({"services": {"db": db, "web": APP | {"depends_on": ["db"]}}})
+
+    write(APP)
+    shop.run("compose -p shop up -d")
+    shop.run("stop shop_web")
+    write(APP | {"deploy": {"placement": {"constraints": [IN_ZONE]}}})
+    first = shop.cluster.start("compose", "-p", "shop", "up", "--wait")
+    shop.cluster.sleep(2)
+    assert "was busy" in error_of(shop.run("compose -p shop up --wait --wait-timeout 40", 9))
+    shop.run("compose -p shop up --wait --wait-timeout 60 --no-deps web")
+    assert "another command waits" in error_of(shop.cluster.finish(first))
+
+
+def queue_behind_slow_deployment(shop, *files):
+    """Begin a good deployment, queue one for each file, and return their commands."""
+    commands = []
+    for file in ({"services": {"web": APP}}, *files):
+        commands.append(shop.start_deploying(file))
+        shop.cluster.sleep(1)
+    assert all("waiting for" in command.err for command in commands[1:])
+    return commands
+
+
+def test_a_deployment_does_not_give_way_to_a_repetition_that_has_queued_with_it(shop):
+    file = {"services": {"web": APP | {"deploy": {"placement": {"constraints": [IN_ZONE]}}}}}
+    commands = queue_behind_slow_deployment(shop, file, file)
+    shop.cluster.sleep(60)
+    shop.run("node update --label-add zone=a n1")
+    assert [shop.cluster.finish(each).status for each in commands] == [0, 0, 0]
+
+
+def test_a_deployment_gives_way_to_a_revert_that_has_queued_with_it(shop):
+    mistake = {"services": {"web": APP | {"image": "deaf:1", "healthcheck": CHECK}}}
+    commands = queue_behind_slow_deployment(shop, mistake, {"services": {"web": APP}})
+    shop.cluster.until(lambda: commands[-1].has_ended, within=90)
+    assert [shop.cluster.finish(each).status for each in commands] == [0, 9, 0]
+    assert shop.running_images("web") == ["app:1"]
+
+
 @pytest.mark.parametrize("option", ["--atomic", "--no-atomic"])
 def test_pruning_a_service_that_finds_no_node_ends_the_deployment_that_waits_for_it(shop, option):
     lost = APP | {"deploy": {"placement": {"constraints": [IN_ZONE]}}}
@@ -161,6 +202,19 @@ def test_a_corrected_version_that_never_served_is_not_listed_as_a_success(shop):
     [mistake] = shop.cluster.get("/swarmlet/work")["Work"]
     up("app:1")
     assert "before all services ran" in error_of(shop.run(f"work follow {mistake['ID']}", 9))
+
+
+@pytest.mark.parametrize(("services", "status"), [("", 0), ("job", 9)])
+def test_a_version_has_the_result_of_an_up_that_runs_its_job_again_and_awaits_the_rest(
+    shop, services, status
+):
+    job = APP | {"image": "completes:2", "deploy": {"mode": "replicated-job"}}
+    shop.write({"services": {"web": APP | {"image": "slow:1", "healthcheck": CHECK}, "job": job}})
+    shop.run("compose -p shop up -d")
+    [first] = shop.cluster.get("/swarmlet/work")["Work"]
+    shop.run(f"compose -p shop up -d {services}")
+    assert shop.history()[-1]["State"] == "superseded"
+    shop.run(f"work follow {first['ID']}", status)
 
 
 def test_a_slow_deployment_does_not_give_way_to_a_command_of_an_older_release(shop, monkeypatch):
