@@ -81,6 +81,11 @@ class DesiredService(NamedTuple):
         return self.existing is not None and keeps_image(self.spec, self.existing.details.spec)
 
     @property
+    def keeps_digest(self) -> bool:
+        """Whether the existing service's image stays, since no newer one was looked up or built."""
+        return self.has_same_image and not isinstance(self.digest, registry.PinnedImage)
+
+    @property
     def has_digest(self) -> bool:
         """Whether the existing service is pinned to a digest of the image that the file names."""
         if self.existing is None or not self.has_same_image:

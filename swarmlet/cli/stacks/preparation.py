@@ -199,6 +199,7 @@ class Preparation:
                 treatment=options.treatments.get(name, Treatment.UPDATE),
                 after=tuple(loaded.stack.after.get(name, ())),
                 is_unbuilt=service.is_unbuilt,
+                keeps_image=service.keeps_digest,
             )
             for name, service in asked.items()
         ]

@@ -147,11 +147,13 @@ class PlanJudge:
         return None
 
     def failures(self) -> Iterator[Verdict]:
-        """The verdicts on the services of the taken steps whose outcome is failed."""
+        """The failures among the taken steps that no remaining step can end."""
         names = (service.spec.name for service in self.services())
         verdicts = (self.of_step(name).of(name) for name in names)
-        # Without a cause it is a change by hand, which may be undone before the plan ends.
-        return (each for each in verdicts if each.progress is Readiness.FAILED and each.cause)
+        # Without a cause it is a change by hand, which may be undone before the plan ends. And a
+        # service may keep crashing for lack of one that the plan has yet to write.
+        unsure = {None, OutcomeCause.CRASH_LOOP}
+        return (v for v in verdicts if v.progress is Readiness.FAILED and v.cause not in unsure)
 
     def is_tolerated(self, failure: Verdict) -> bool:
         """Whether the plan may succeed although a service has failed."""

@@ -56,8 +56,8 @@ def may_be_changed_by(work: Plan | Deployment, is_concerned: Callable[[str], boo
     return any(is_concerned(step.service) for step in steps)
 
 
-def steps_in_place_of(running: Plan, asked: set[str]) -> dict[str, PlanStep]:
-    """A plan's remaining steps that a command for the ``asked`` services could not take sooner.
+def reached_as_soon(running: Plan, asked: set[str]) -> set[str]:
+    """The services that a plan has yet to reach, and a command for ``asked`` would no sooner.
 
     With ``--no-deps``, a command starts a service that the plan holds back for a stuck one.
     """
@@ -70,7 +70,7 @@ def steps_in_place_of(running: Plan, asked: set[str]) -> dict[str, PlanStep]:
     def awaits_only_asked(step: PlanStep) -> bool:
         return all(name in asked for name in reachable(awaited_by(step.service), awaited_by))
 
-    return {step.service: step for step in running.pending() if awaits_only_asked(step)}
+    return {step.service for step in running.pending() if awaits_only_asked(step)}
 
 
 def unfinished_version(view: StoreView, stack: str) -> Deployment | None:
@@ -125,11 +125,10 @@ def _settled_by(view: StoreView, stack: str, plan: Plan) -> set[str]:
     if version is None or plan.kind is not PlanKind.DEPLOYMENT:
         return set()
     # To run a job again changes nothing. Else a watchdog's ``up`` would reject a slow release.
-    return {name for name, change in version.changes.items() if changes_settings(change)}
+    return {name for name, change in version.changes.items() if _changes_settings(change)}
 
 
-def changes_settings(change: ServiceChange) -> bool:
-    """Whether a change does more than run its service again."""
+def _changes_settings(change: ServiceChange) -> bool:
     before = decode_spec(change.before)
     after = decode_spec(change.after)
     return before is None or after is None or not _only_runs_again(before, after)

@@ -11,13 +11,14 @@ from swarmlet.control.stacks.conditions import is_at_work
 from swarmlet.control.stacks.plan_timers import PlanTimers
 from swarmlet.control.stacks.verdict import Readiness, Verdict
 from swarmlet.model.dependencies import DependencyCondition
-from swarmlet.model.objects import Service, Task
+from swarmlet.model.objects import THE_CLUSTER, Service, Task
 from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.quantities import format_duration
 from swarmlet.model.stack_plans import FailureCause, Plan, PlanFailure, PlanKind, PlanState
 from swarmlet.model.start_order import ends_wait
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.plans import open_plans
+from swarmlet.state.stacks.deployments import current
 from swarmlet.state.store import StoreView
 
 #: Work that has been stuck, or has waited for a task's health, this long gives way. If it did so
@@ -140,9 +141,13 @@ def pressing_plans(view: StoreView, stack: str) -> list[Plan]:
     """The waiting plans to which work may give way.
 
     An ``up`` that changes nothing is none of them, or a watchdog would fail a colleague's command.
+    Nor is one that a user's rollback has passed: it would end that, and then be refused for it.
     """
+    version = current(view, stack)
+    is_users = version is not None and version.is_rollback and version.author != THE_CLUSTER
+    since = version.started_at if version and is_users and version.state.is_open else 0
     waiting = (plan for plan in open_plans(view, stack) if plan.state is PlanState.WAITING)
-    return [plan for plan in waiting if not plan.changes_nothing]
+    return [plan for plan in waiting if plan.began_at >= since and not plan.changes_nothing]
 
 
 def is_corrected(view: StoreView, stack: str) -> bool:

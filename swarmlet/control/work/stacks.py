@@ -58,8 +58,7 @@ def stack_work(view: StoreView, stack: str, now: Instant, *, since: int) -> Iter
             work = _with_plan_end(view, work, ended_plan)
         elif version:
             was_cut_short = version.state is DeploymentState.FAILED and _was_overtaken(ended_plan)
-            judged = _continuation(history, version) if ended_plan else version
-            work = _with_version(view, replace(work, was_overtaken=was_cut_short), judged)
+            work = _with_version(view, replace(work, was_overtaken=was_cut_short), version)
         if remainder and remainder.id == ident:
             work = _with_remainder(work, remainder)
         yield work
@@ -187,22 +186,6 @@ def _failed(view: StoreView, work: Work, reason: str, service: str = "") -> Work
 
 
 # --- versions -------------------------------------------------------------------------------------
-
-
-def _continuation(history: Sequence[Deployment], version: Deployment) -> Deployment:
-    """The version that has the result of a written one: itself, or a later one with its settings.
-
-    Otherwise an ``up`` that only runs a job again would make a colleague's deployment a failure.
-    """
-    names = set(version.services)
-    for later in (each for each in history if each.number > version.number):
-        changes = (change for name, change in later.changes.items() if name in names)
-        awaits_all = later.inferred or names.issubset(later.services)
-        is_continued = awaits_all and not any(map(turns.changes_settings, changes))
-        if version.state is not DeploymentState.SUPERSEDED or not is_continued:
-            break
-        version = later
-    return version
 
 
 def _with_version(view: StoreView, work: Work, version: Deployment) -> Work:

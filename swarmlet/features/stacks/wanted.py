@@ -228,14 +228,15 @@ def _changes_nothing(
     No work gives way to such a deployment, so a start, a removal and a new login count as changes.
     """
     running = running_plan(view, stack)
-    coming = turns.steps_in_place_of(running, {s.service for s in planned.steps}) if running else {}
+    coming = {step.service: step for step in running.pending()} if running else {}
     leaving = {name for name, step in coming.items() if step.action is StepAction.REMOVE}
     if (version := current(view, stack)) and version.state.is_open:
         leaving.update(version.obsolete)
     removed = (step.service for step in planned.steps if step.action is StepAction.REMOVE)
     if not leaving.issuperset((*removed, *planned.report.obsolete)):
         return False
-    if any(step.starts and step.service not in coming for step in planned.report.steps):
+    as_soon = turns.reached_as_soon(running, set(planned.services)) if running else ()
+    if any(step.starts and step.service not in as_soon for step in planned.report.steps):
         return False
     if any(renews_login(view, step) for step in planned.steps if step.service not in coming):
         return False
@@ -244,10 +245,23 @@ def _changes_nothing(
         step = coming.get(asked.spec["Name"])
         if spec := decode_spec(step.spec) if step else None:
             existing = _editable(msgspec.json.encode({"Spec": shapes.service_spec_to_json(spec)}))
-        update = ServiceUpdate.treated(asked.spec, existing, asked.treatment)
-        if existing is None or update._replace(reruns=False).changed is not None:
+        if existing is None:
+            return False
+        sent = _with_image_of(existing, asked.spec) if asked.keeps_image else asked.spec
+        update = ServiceUpdate.treated(sent, existing, asked.treatment)
+        if update._replace(reruns=False).changed is not None:
             return False
     return True
+
+
+def _with_image_of(service: EditableService, sent: Json) -> Json:
+    """A spec with the digest and the platforms of a service's image."""
+    theirs = service.spec_json["TaskTemplate"]
+    template = sent["TaskTemplate"]
+    container = template["ContainerSpec"] | {"Image": service.details.spec.image}
+    platforms = (theirs.get("Placement") or {}).get("Platforms") or []
+    placement = (template.get("Placement") or {}) | {"Platforms": platforms}
+    return sent | {"TaskTemplate": template | {"ContainerSpec": container, "Placement": placement}}
 
 
 def _repeated(view: StoreView, stack: str, plan: Plan, progress: PlanProgress) -> BegunPlan:

@@ -63,6 +63,8 @@ class WantedService(ApiBody, frozen=True, kw_only=True, omit_defaults=True):
     after: tuple[Dependency, ...] | None = None
     #: Only for a preview: its image has yet to be built, and counts as a new one.
     is_unbuilt: bool = False
+    #: Only for a preview: it asks for no particular digest of its image, and takes the service's.
+    keeps_image: bool = False
 
 
 class WantedPart(ApiBody, frozen=True, kw_only=True, omit_defaults=True):

@@ -6,6 +6,7 @@ from swarmlet.model.api.plan_routes import TurnRequest
 
 from tests.commands.compose.test_plans import Site
 from tests.commands.stacks.shop import error_of
+from tests.sim.cluster.engine import LISTENS_AFTER
 
 CHECK = {"test": "check", "interval": "2s", "start_period": "5m"}
 APP = {"image": "app:1", "pull_policy": "never"}
@@ -204,17 +205,49 @@ def test_a_corrected_version_that_never_served_is_not_listed_as_a_success(shop):
     assert "before all services ran" in error_of(shop.run(f"work follow {mistake['ID']}", 9))
 
 
-@pytest.mark.parametrize(("services", "status"), [("", 0), ("job", 9)])
-def test_a_version_has_the_result_of_an_up_that_runs_its_job_again_and_awaits_the_rest(
-    shop, services, status
-):
-    job = APP | {"image": "completes:2", "deploy": {"mode": "replicated-job"}}
-    shop.write({"services": {"web": APP | {"image": "slow:1", "healthcheck": CHECK}, "job": job}})
-    shop.run("compose -p shop up -d")
-    [first] = shop.cluster.get("/swarmlet/work")["Work"]
-    shop.run(f"compose -p shop up -d {services}")
-    assert shop.history()[-1]["State"] == "superseded"
-    shop.run(f"work follow {first['ID']}", status)
+def test_a_newly_pulled_image_does_not_give_way_to_an_up_that_would_keep_it(shop, monkeypatch):
+    def write(version):
+        other = {"image": "reg.test/app:1", "environment": [f"V={version}"]}
+        db = {"image": "reg.test/slow:1", "healthcheck": CHECK}
+        shop.write({"services": {"db": db, "other": other}})
+
+    registry = shop.cluster.world.registry
+    registry.push("reg.test/app:1")
+    registry.push("reg.test/slow:1")
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 1)
+    write(1)
+    shop.run("compose -p shop up --wait")
+    before = shop.images()["db"]
+    registry.push("reg.test/slow:1")
+    write(2)
+    commands = []
+    for options in (["other"], ["--pull", "always"], []):
+        commands.append(shop.cluster.start("compose", "-p", "shop", "up", "--wait", *options))
+        shop.cluster.sleep(1)
+    shop.cluster.until(lambda: shop.images()["db"] != before)
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 50)
+    assert [shop.cluster.finish(each).status for each in commands] == [0, 0, 0]
+
+
+def test_a_rollback_does_not_give_way_to_a_waiting_repetition_of_what_it_undoes(shop, monkeypatch):
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 1)
+    shop.deploy(with_database("slow:1"), "--as-compose")
+    shop.cluster.sleep(65)
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 90)
+    shop.start_deploying(with_database("deaf:1"))
+    shop.cluster.sleep(3)
+    watchdog = shop.start_deploying(with_database("deaf:1"))
+    shop.cluster.sleep(10)
+    shop.run("stack rollback shop")
+    assert "later than this command" in error_of(shop.cluster.finish(watchdog))
+
+
+def test_a_slow_deployment_does_not_give_way_to_an_up_of_one_of_its_services(shop):
+    shop.write(with_database("slow:1"))
+    whole = shop.cluster.start("compose", "-p", "shop", "up", "--wait")
+    shop.cluster.until(lambda: shop.containers("db"))
+    shop.run("compose -p shop up -d --no-deps web")
+    assert shop.cluster.finish(whole).status == 0
 
 
 def test_a_slow_deployment_does_not_give_way_to_a_command_of_an_older_release(shop, monkeypatch):

@@ -123,3 +123,22 @@ def test_a_rollback_and_its_follower_show_a_crash_loop_while_a_step_waits_for_he
     follower = shop.cluster.start("work", "follow", "shop")
     shop.cluster.until(lambda: LOG in rollback.err and LOG in follower.err, within=60)
     assert shop.history()[0]["State"] == "applying"
+
+
+def test_a_service_may_crash_until_a_later_step_has_brought_what_it_lacks(shop):
+    def services(version):
+        settings = {"environment": [f"V={version}"]}
+        slowly = {"replicas": 2, "update_config": {"delay": "2m"}}
+        return {
+            "db": APP | settings | {"healthcheck": CHECK, "deploy": slowly},
+            "api": APP | settings | {"depends_on": {"db": {"condition": "service_healthy"}}},
+        }
+
+    shop.cluster.finish(start_up(shop, services(1)))
+    shop.engine.programs["app:3"] = "crashes"
+    command = start_up(shop, services(2) | {"worker": APP | {"image": "app:3"}})
+    shop.cluster.until(lambda: shop.container("api")["Env"] == ["V=2"], within=400)
+    del shop.engine.programs["app:3"]
+    for container in shop.engine.containers.values():
+        container["Program"] = None
+    assert shop.cluster.finish(command).status == 0
