@@ -26,6 +26,8 @@ def deploy(shop, image, db_node="== n2"):
     web = {"image": image, "restart": "always", "deploy": on("== n1") | rolls_back}
     shop.write({"services": {"db": db, "web": web}})
     shop.run(UP)
+    # The command stops waiting at about the time when the database serves.
+    shop.cluster.until(lambda: shop.history()[0]["State"] != "converging")
 
 
 def crash_web(shop, seconds):
