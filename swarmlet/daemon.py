@@ -316,21 +316,8 @@ def _with_public_ca(config: DaemonConfig) -> DaemonConfig:
     return replace(config, default_acme_directory=directory)
 
 
-def require_system_calls() -> None:
-    """Raise InvalidInput for a Python that was built for an old Linux, as conda-forge's is."""
-    needed = ((os, "memfd_create"), (os, "pidfd_open"), (signal, "pidfd_send_signal"))
-    if missing := [
-        f"{module.__name__}.{name}" for module, name in needed if not hasattr(module, name)
-    ]:
-        raise InvalidInput(
-            f"swarmletd cannot run on {sys.executable}, which lacks {' and '.join(missing)}",
-            advice="install swarmlet with the Python of your system's packages",
-        )
-
-
 def load_settings(flags: Mapping[str, str | None], file: str) -> tuple[LoadedConfig, DaemonConfig]:
     """The settings as they were given, and as the daemon uses them. Raises InvalidInput."""
-    require_system_calls()
     configured = load(flags, os.environ, Path(file))
     return configured, _with_public_ca(configured.config)
 

@@ -19,6 +19,8 @@ import tempfile
 import threading
 from pathlib import Path
 
+from swarmlet.runtime.system_calls import pidfd_open, pidfd_send_signal
+
 ROOT = Path(__file__).parents[1]
 
 _STARTING = threading.Lock()
@@ -60,7 +62,7 @@ class Forked:
 
     def kill(self):
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._pidfd, signal.SIGKILL)
+            pidfd_send_signal(self._pidfd, signal.SIGKILL)
 
 
 def run(module, *arguments, stdin="", environ=os.environ, timeout):
@@ -122,7 +124,7 @@ def _serve(module):
     os.environ.clear()
     os.environ.update(environ)
     os.chdir(folder)
-    channel, pidfd = socket.socket(fileno=channel_file), os.pidfd_open(os.getpid())
+    channel, pidfd = socket.socket(fileno=channel_file), pidfd_open(os.getpid())
     channel.set_inheritable(False)
     socket.send_fds(channel, [b"%d" % os.getpid()], [pidfd])
     os.close(pidfd)

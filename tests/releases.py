@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Final
 
 import pytest
+from swarmlet.runtime import system_calls
 
 #: Their commits, each with the newest format of its log. A new release is one more line.
 FORMATS: Final = {
@@ -29,6 +30,17 @@ TODAY: Final = Path(__file__).parents[1]
 
 #: Releases are unpacked and compiled once, for all tests.
 _CACHE: Final = TODAY / ".pytest_cache" / "releases"
+
+#: The releases take these from Python, and conda-forge's lacks them.
+_ADD_MISSING_CALLS: Final = """
+import os
+if not hasattr(os, "pidfd_open"):
+    import signal, socket, system_calls
+    os.memfd_create = system_calls.memfd_create
+    os.pidfd_open = lambda pid, _flags=0: system_calls.pidfd_open(pid)  # trio gives flags
+    signal.pidfd_send_signal = system_calls.pidfd_send_signal
+    socket.TCP_NOTSENT_LOWAT = system_calls.TCP_NOTSENT_LOWAT
+"""
 
 
 def unpacked(commit: str, folder: Path) -> Path:
@@ -74,6 +86,8 @@ def _unpack(commit: str, place: Path) -> Path:
     assert archive.returncode == 0, archive.stderr.decode()
     with zipfile.ZipFile(BytesIO(archive.stdout)) as packed:
         packed.extractall(place)
+    shutil.copy(system_calls.__file__, place)
+    (place / "sitecustomize.py").write_text(_ADD_MISSING_CALLS)
     # Where Python writes no bytecode by itself, each start of a daemon would compile it all.
     compileall.compile_dir(place, quiet=1)
     return place

@@ -1,6 +1,5 @@
 """A machine under QEMU, with 1 GB of memory and one processor."""
 
-import os
 import re
 import select
 import shutil
@@ -12,6 +11,7 @@ from typing import Final
 from scripts.booted_machines import steps
 from scripts.booted_machines.folder import Folder
 from scripts.booted_machines.network import MACHINES, NETWORKS, PUBLIC
+from swarmlet.runtime.system_calls import pidfd_open, pidfd_send_signal
 
 #: The second line spares an emulated processor work, and keeps the kernel trusting its clock.
 #: The third keeps the kernel from using cmpxchg16b: under QEMU 7.2 it has panicked right after one,
@@ -88,8 +88,8 @@ class Machine:
 
     def cut_power(self) -> None:
         """Kill QEMU, which loses all that the machine's kernel has not written to the disk."""
-        with FileIO(os.pidfd_open(int(self._pid_file.read_text()))) as process:
-            signal.pidfd_send_signal(process.fileno(), signal.SIGKILL)
+        with FileIO(pidfd_open(int(self._pid_file.read_text()))) as process:
+            pidfd_send_signal(process.fileno(), signal.SIGKILL)
             select.select([process], [], [])
 
     def run(self, script: str, stdin: str = "") -> str:

@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 import trio
 
 from swarmlet.rpc.tls_stream import TlsStream
+from swarmlet.runtime.system_calls import TCP_NOTSENT_LOWAT
 
 T = TypeVar("T")
 
@@ -41,7 +42,7 @@ def detach(stream: TlsStream) -> ssl.SSLSocket:
 
 def allow_large_writes(sock: socket.socket) -> None:
     """Undo trio's limit of 16 KiB of unsent bytes, which triples the packets of a transfer."""
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, 0)  # the system's default
+    sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, 0)  # the system's default
 
 
 async def run_blocking(sock: socket.socket, work: Callable[[socket.socket], T]) -> T:

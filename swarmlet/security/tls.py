@@ -11,6 +11,7 @@ import os
 import ssl
 from typing import Final
 
+from swarmlet.runtime.system_calls import memfd_create
 from swarmlet.security.dates import CertificateDates
 from swarmlet.security.identity import Identity, IdentityFiles
 
@@ -120,7 +121,7 @@ def browser_context(key: bytes, cert: str) -> ssl.SSLContext:
 
 
 def _load_pair(context: ssl.SSLContext, key: bytes, cert: str) -> None:
-    with os.fdopen(os.memfd_create("swarmlet-key"), "wb") as file:  # OpenSSL reads files only
+    with os.fdopen(memfd_create("swarmlet-key"), "wb") as file:  # OpenSSL reads files only
         file.write(key + cert.encode())
         file.flush()
         context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")

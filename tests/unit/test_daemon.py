@@ -11,7 +11,6 @@ import pytest
 import trio
 from swarmlet import daemon
 from swarmlet.config import load
-from swarmlet.errors import InvalidInput
 from swarmlet.model.objects import HostShutdown
 
 from tests.logs import capture_logs
@@ -142,9 +141,3 @@ def test_exhausted_machine_resources_are_not_reported_as_bugs(error, lack):
     assert exhausted is not None
     assert lack in exhausted.message
     assert daemon.exhausted_resource(ExceptionGroup("", [RuntimeError("a bug"), OSError()])) is None
-
-
-def test_a_python_without_pidfd_open_is_refused_at_the_start(monkeypatch, tmp_path):
-    monkeypatch.delattr("os.pidfd_open")
-    with pytest.raises(InvalidInput, match=r"cannot run on .*, which lacks os\.pidfd_open$"):
-        daemon.load_settings({}, str(tmp_path / "none.toml"))

@@ -34,6 +34,7 @@ from swarmlet.runtime import log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.clock import SECOND, Instant, Rng, Seconds, WallClock
 from swarmlet.runtime.polling import coarse_deadline
+from swarmlet.runtime.system_calls import pidfd_open
 from swarmlet.runtime.wakeup import Wakeup
 
 # --- containers ---------------------------------------------------------------------------------
@@ -524,7 +525,7 @@ async def wait_process_exit(pid: int, container_id: str) -> bool:
     The engine's PID may be from another PID namespace, or have been reused.
     """
     try:
-        process = os.pidfd_open(pid)
+        process = pidfd_open(pid)
     except OSError:
         return False
     try:

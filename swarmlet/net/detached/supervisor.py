@@ -27,6 +27,7 @@ from swarmlet.net.detached.files import ProcessRecord
 from swarmlet.runtime import fallback, log
 from swarmlet.runtime.backoff import Backoff
 from swarmlet.runtime.setbacks import Setbacks
+from swarmlet.runtime.system_calls import pidfd_open, pidfd_send_signal
 from swarmlet.runtime.wakeup import Wakeup
 
 #: Timeout in seconds for a new process to listen. It takes half a second on an idle machine.
@@ -227,7 +228,7 @@ class ProcessSupervisor(abc.ABC):
         pidfd = None
         if record is not None:
             with suppress(OSError):
-                pidfd = os.pidfd_open(record.pid)
+                pidfd = pidfd_open(record.pid)
         if record is None or pidfd is None:
             yield None
             return
@@ -252,7 +253,7 @@ class _Process:
     def send(self, number: signal.Signals) -> None:
         """Send a signal, unless the process has exited."""
         with suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._pidfd, number)
+            pidfd_send_signal(self._pidfd, number)
 
     async def terminate(self) -> None:
         """Send SIGTERM, and SIGKILL after a timeout."""

@@ -20,6 +20,7 @@ from swarmlet.errors import ForwardingFailed, TunnelFailed
 from swarmlet.net.kernel.commands import CommandRunner
 from swarmlet.net.plan.links import Tunnel, TunnelChange, TunnelPeer
 from swarmlet.runtime import log, packages
+from swarmlet.runtime.system_calls import pidfd_open, pidfd_send_signal
 
 #: A temporary interface that tests for kernel support.
 _PROBE: Final = "swlwtry"
@@ -207,7 +208,7 @@ def _open_process(name: str) -> Iterator[int | None]:
             args = (proc_dir / "cmdline").read_bytes().split(b"\0")
             serves = Path(os.fsdecode(args[0])).name == _PROGRAM and name.encode() in args[1:]
             if serves and (proc_dir / "ns/net").readlink() == own_namespace:
-                pidfd = os.pidfd_open(int(proc_dir.name))
+                pidfd = pidfd_open(int(proc_dir.name))
                 break
     try:
         yield pidfd
@@ -222,6 +223,6 @@ async def _stop_process(pidfd: int) -> None:
         await trio.lowlevel.wait_readable(pidfd)
         return
     with suppress(ProcessLookupError):
-        signal.pidfd_send_signal(pidfd, signal.SIGKILL)
+        pidfd_send_signal(pidfd, signal.SIGKILL)
     with trio.move_on_after(_EXIT_TIMEOUT):
         await trio.lowlevel.wait_readable(pidfd)

@@ -26,6 +26,7 @@ from swarmlet.net.plan.relay import RelayPort
 from swarmlet.net.relay import control
 from swarmlet.net.relay.server import RelayServer
 from swarmlet.runtime import fallback
+from swarmlet.runtime.system_calls import pidfd_open, pidfd_send_signal
 
 #: Seconds between checks of the table: while work is pending, and while idle.
 POLL_INTERVAL: Final = 1.0
@@ -118,9 +119,9 @@ class RelayProcess:
 
 def _kill(pid: int) -> None:
     """Kill a process and wait for its exit, so that its ports are free."""
-    descriptor = os.pidfd_open(pid)
+    descriptor = pidfd_open(pid)
     try:
-        signal.pidfd_send_signal(descriptor, signal.SIGKILL)
+        pidfd_send_signal(descriptor, signal.SIGKILL)
         select.select([descriptor], [], [], HANDOVER_TIMEOUT)
     finally:
         os.close(descriptor)

@@ -6,6 +6,7 @@ import struct
 from typing import Final
 
 from swarmlet.net.plan.relay import RelayPort, source_address
+from swarmlet.runtime.system_calls import TCP_NOTSENT_LOWAT
 
 #: linux/in.h
 _IP_FREEBIND: Final = 15
@@ -101,5 +102,5 @@ def _new_socket(family: socket.AddressFamily, protocol: str) -> socket.socket:
     sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _KEEPALIVE_AFTER)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+    sock.setsockopt(socket.IPPROTO_TCP, TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
     return sock

@@ -17,6 +17,7 @@ from swarmlet.engine.core.convert import Container
 from swarmlet.model.pressure import Supply
 from swarmlet.node.pressure.cgroups import CONTROLLERS, Cgroup, read_kernel_file
 from swarmlet.node.pressure.core.rule import SupplyLevel
+from swarmlet.runtime.system_calls import pidfd_open, pidfd_send_signal
 
 
 class KernelGauges:
@@ -99,14 +100,14 @@ class KernelGauges:
         The engine would need memory and processes for that, and seconds that the node lacks.
         """
         try:
-            process = os.pidfd_open(container.pid)
+            process = pidfd_open(container.pid)
         except OSError:
             return False
         try:
             # The number may be from another namespace, or have been reused.
             if not is_in_container(container.pid, container.id):
                 return False
-            signal.pidfd_send_signal(process, signal.SIGKILL)
+            pidfd_send_signal(process, signal.SIGKILL)
         except OSError:
             return False
         finally:

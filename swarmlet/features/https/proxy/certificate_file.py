@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from swarmlet.features.https.proxy.core.messages import ProxyCertificates
 from swarmlet.features.https.proxy.core.plan import is_host_name
 from swarmlet.runtime import fallback, log
+from swarmlet.runtime.system_calls import memfd_create
 
 #: The version of the file format, stored in the first byte.
 VERSION: Final = 1
@@ -68,7 +69,7 @@ class CertificateFile:
 
 def _load_problem(pem: bytes) -> str:
     """Why OpenSSL cannot load a key with its chain, or "". This needs no room on a disk."""
-    with os.fdopen(os.memfd_create("pem"), "wb") as file:
+    with os.fdopen(memfd_create("pem"), "wb") as file:
         file.write(pem)
         file.flush()
         path = f"/proc/self/fd/{file.fileno()}"

@@ -30,6 +30,7 @@ from swarmlet.host.listeners import listening_sockets, socket_owners
 from swarmlet.model.https.routes import PROXY_PORTS
 from swarmlet.net.detached.files import short_socket_path
 from swarmlet.runtime import durable, fallback, packages, protection
+from swarmlet.runtime.system_calls import pidfd_open
 
 #: Timeouts in seconds for an answer to commands, and for loading a configuration.
 ANSWER_TIMEOUT: Final = 10.0
@@ -321,13 +322,13 @@ async def _read_answer(stream: trio.SocketStream) -> bytes:
 
 
 async def wait_ended(pid: int) -> None:
-    with suppress(ProcessLookupError), FileIO(os.pidfd_open(pid)) as process:
+    with suppress(ProcessLookupError), FileIO(pidfd_open(pid)) as process:
         await trio.lowlevel.wait_readable(process)
 
 
 def _shut_down(pid: int, peers: Collection[tuple[str, int]]) -> None:
     libc = ctypes.CDLL(None, use_errno=True)
-    with suppress(ProcessLookupError, FileNotFoundError), FileIO(os.pidfd_open(pid)) as process:
+    with suppress(ProcessLookupError, FileNotFoundError), FileIO(pidfd_open(pid)) as process:
         for entry in list(Path(f"/proc/{pid}/fd").iterdir()):
             copy = libc.syscall(_PIDFD_GETFD, process.fileno(), int(entry.name), 0)
             if copy < 0:

@@ -18,6 +18,7 @@ import trio
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.quantities import format_bytes
 from swarmlet.runtime import packages, protection
+from swarmlet.runtime.system_calls import memfd_create
 
 #: A file that changed within this many nanoseconds may change again with the same ctime.
 SETTLE_TIME: Final = 1_100_000_000
@@ -236,7 +237,7 @@ async def run(
     or as soon as its stderr so far ``is_hopeless``. ``warn`` gets the stderr of a success.
     """
     # A cancellation would close a pipe, and SIGPIPE would kill a program that logs its cleanup.
-    with os.fdopen(os.memfd_create("stderr"), "rb") as errors:  # noqa: ASYNC231 - in memory
+    with os.fdopen(memfd_create("stderr"), "rb") as errors:  # noqa: ASYNC231 - in memory
 
         def has_no_hope() -> bool:
             assert is_hopeless is not None

@@ -35,6 +35,7 @@ from swarmlet.model.volumes.places import flaw_of
 from swarmlet.model.volumes.requests import BackupFailure, ListedBackup, UnpausedRead
 from swarmlet.runtime import clock
 from swarmlet.runtime.clock import SECOND, Instant
+from swarmlet.runtime.system_calls import memfd_create
 
 #: restic's exit status if some files could not be read.
 INCOMPLETE: Final = 3
@@ -337,7 +338,7 @@ class Repository:
             yield {"env": self._env}
             return
         # A file in memory, because a full disk must not prevent a backup.
-        with os.fdopen(os.memfd_create("ca"), "w") as file:
+        with os.fdopen(memfd_create("ca"), "w") as file:
             file.write(self._certificates)
             file.flush()
             # Unlike with --cacert, the CAs in the system's folder still count.

@@ -11,6 +11,7 @@ from swarmlet.agent.volumes.ledger import VolumeLedger
 from swarmlet.features.volumes.node import clones, files, quiesce
 from swarmlet.features.volumes.node.storage import VolumeStorage
 from swarmlet.model.volumes import requests as rpc
+from swarmlet.runtime.system_calls import memfd_create
 
 from tests.needs import needs
 from tests.unit.features.volumes.test_backups import Node
@@ -114,7 +115,7 @@ def test_only_ranges_whose_blocks_differ_are_cloned_again():
 
 
 def test_a_file_whose_extents_cannot_be_read_does_not_pass_for_one_without_data():
-    with os.fdopen(os.memfd_create("without extents"), "wb", buffering=0) as file:
+    with os.fdopen(memfd_create("without extents"), "wb", buffering=0) as file:
         file.write(b"data")
         with pytest.raises(OSError, match="the extents of a file cannot be read"):
             list(clones._extents(file.fileno()))

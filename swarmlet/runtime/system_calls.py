@@ -1,0 +1,44 @@
+"""Calls of Linux that Python has only if it was built with new headers, which conda-forge's is not.
+
+They behave as their namesakes in ``os`` and ``signal``, and raise OSError.
+"""
+
+import ctypes
+import os
+from typing import Final
+
+# Numbers of system calls are the same on every architecture since Linux 5.0.
+_PIDFD_SEND_SIGNAL: Final = 424
+_PIDFD_OPEN: Final = 434
+
+# linux/memfd.h, linux/tcp.h
+_MFD_CLOEXEC: Final = 1
+TCP_NOTSENT_LOWAT: Final = 25
+
+_libc: Final = ctypes.CDLL(None, use_errno=True)
+
+
+def memfd_create(name: str) -> int:
+    """The descriptor of a new file in memory. Child processes do not inherit it."""
+    return _checked(_libc.memfd_create(name.encode(), _MFD_CLOEXEC))
+
+
+def pidfd_open(pid: int) -> int:
+    """A descriptor of a process, which outlasts its number and becomes readable at its end."""
+    return _system_call(_PIDFD_OPEN, pid, 0)
+
+
+def pidfd_send_signal(pidfd: int, number: int) -> None:
+    _system_call(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
+
+
+def _system_call(*words: int) -> int:
+    # As an int, an argument would leave the upper half of a pointer undefined.
+    return _checked(_libc.syscall(*map(ctypes.c_long, words)))
+
+
+def _checked(result: int) -> int:
+    if result < 0:
+        number = ctypes.get_errno()
+        raise OSError(number, os.strerror(number))
+    return result
