@@ -36,6 +36,9 @@ def schemas_of(kinds: Iterable[Any]) -> Schemas:
     references, components = msgspec.json.schema_components(
         wanted, ref_template=_REFERENCE, schema_hook=_any_value
     )
+    for component in components.values():
+        if "description" in component:  # Python removes a docstring's indentation only since 3.13
+            component["description"] = inspect.cleandoc(component["description"])
     schemas = Schemas(dict(zip(wanted, references, strict=True)), components)
     for struct in structs.values():
         if not struct.array_like:

@@ -116,7 +116,8 @@ class TlsStream(trio.abc.Stream):
             await trio.lowlevel.checkpoint()
         else:
             await trio.lowlevel.wait_readable(self._socket)
-            self._peek()
+            if self._is_at_eof():
+                return b""  # OpenSSL would send an alert to the closed peer, and report its failure
         return await self._retry(self._socket.recv, min(max_bytes or _RECORD, _RECORD))
 
     def receive_nowait(self) -> bytes | None:
@@ -166,13 +167,13 @@ class TlsStream(trio.abc.Stream):
                 # A receive has to send an alert while the peer does not read.
                 raise trio.BrokenResourceError from exc
 
-    def _peek(self) -> None:
-        """Raise the socket's pending error, if any: ``ssl`` may report a timeout as EOF."""
+    def _is_at_eof(self) -> bool:
+        """Whether the peer has closed. Raises a pending error, which ``ssl`` may report as EOF."""
         self._check_open()
         try:
-            socket.socket.recv(self._socket, 1, socket.MSG_PEEK)
+            return not socket.socket.recv(self._socket, 1, socket.MSG_PEEK)
         except BlockingIOError:
-            pass
+            return False
         except OSError as exc:
             raise trio.BrokenResourceError from exc
 

@@ -1,11 +1,11 @@
 """The rules for restoring one volume's data into another, as from production to staging."""
 
-import os
 from collections.abc import Collection
 
 from swarmlet.control.volumes import operations
 from swarmlet.errors import FailedPrecondition, InvalidInput
 from swarmlet.model.volumes.records import VolumeGroup, slot_volumes
+from swarmlet.runtime.prefixes import common_prefix
 from swarmlet.state.store import StoreView
 from swarmlet.state.volumes import tasks_of
 
@@ -51,7 +51,7 @@ def _counterparts(other: str, name: str, into: str) -> list[str]:
     The likeliest comes first: from shop_data to staging_data, shop_wal becomes staging_wal. The
     last is the one that ``restore --as`` gives.
     """
-    ending = os.path.commonprefix([name[::-1], into[::-1]])[::-1]  # noqa: RUF071 - no paths
+    ending = common_prefix([name[::-1], into[::-1]])[::-1]
     old_start = name.removesuffix(ending)
     names = [f"{into}-{other}"]
     if ending and other.startswith(old_start):

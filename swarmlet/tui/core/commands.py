@@ -6,7 +6,6 @@ wrk-1``). Anything else runs as a swarmlet command, which gets the terminal.
 
 import shlex
 from collections.abc import Callable, Iterable, Sequence
-from os.path import commonprefix
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -20,6 +19,7 @@ from swarmlet.display.resources.problems import ProblemRow
 from swarmlet.display.table import ListScope
 from swarmlet.model.dashboard import BoardRow
 from swarmlet.model.problems import ProblemKind
+from swarmlet.runtime.prefixes import common_prefix
 from swarmlet.tui.core import actions, keymap, lists, navigation
 from swarmlet.tui.core.navigation import UpdateResult
 from swarmlet.tui.core.state import (
@@ -158,7 +158,7 @@ def complete(state: DashboardState, text: str) -> str:
     if not matches:
         return text
     head = text[: text.rfind(" ") + 1]
-    common = commonprefix(matches)  # noqa: RUF071 - letter by letter is what is wanted
+    common = common_prefix(matches)
     return head + common + (" " if len(matches) == 1 else "")
 
 

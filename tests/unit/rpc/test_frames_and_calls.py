@@ -67,7 +67,7 @@ async def test_channel_carries_typed_messages_both_ways():
     [
         b"\xc1\xff rubbish",
         b"\x84\xa4type\xacProbeRequest\xa3seq\x01\xa7node_id\xa1\xff\xa4addr\xa0",  # no UTF-8
-        b"\x82\xa4type\xa5Pulse\xa1x" + b"\x91" * 100_000 + b"\xc0",  # deeper than a stack
+        b"\x82\xa4type\xa5Pulse\xa1x" + b"\x91" * 1_000_000 + b"\xc0",  # deeper than a stack
         msgspec.msgpack.encode(["no", "map"]),
     ],
 )

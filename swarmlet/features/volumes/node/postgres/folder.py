@@ -16,6 +16,7 @@ from swarmlet.errors import FailedPrecondition
 from swarmlet.model.volumes import postgres_settings, wal
 from swarmlet.model.volumes.databases import inner_path
 from swarmlet.runtime import durable
+from swarmlet.runtime.prefixes import common_prefix
 
 LOG: Final = "pg_wal"
 
@@ -118,7 +119,7 @@ class Directory:
             size = max(len(old), len(new))
             if len(old) < size:
                 _write_at(descriptor, len(old), b"\n" * (size - len(old)))
-            start = len(os.path.commonprefix([old, new]))  # noqa: RUF071 - they are no paths
+            start = len(common_prefix([old, new]))
             _write_at(descriptor, start, new.ljust(size, b"\n")[start:])
             has_grown = os.fstat(descriptor).st_size > size  # by a line that somebody has appended
             if len(new) < size and not has_grown:

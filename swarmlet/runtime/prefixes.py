@@ -1,0 +1,17 @@
+"""The common prefix of texts or bytes that are no paths. Pure."""
+
+from collections.abc import Sequence
+from typing import TypeVar
+
+_Text = TypeVar("_Text", str, bytes)
+
+
+def common_prefix(texts: Sequence[_Text]) -> _Text:
+    """The longest beginning that all texts share. There must be at least one."""
+    first = texts[0]
+    length = 0
+    for letters in zip(*texts, strict=False):
+        if len(set(letters)) > 1:
+            break
+        length += 1
+    return first[:length]
