@@ -76,7 +76,7 @@ def relay(
         deliver(connection.read_buffered())
         if connection.at_eof:
             return
-        readers = [
+        readers: list[DuplexStream | int] = [
             connection,
             *watchers,
             *(() if source is None or connection.unsent else (source,)),

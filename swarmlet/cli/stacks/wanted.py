@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from msgspec.structs import asdict
+from msgspec.structs import asdict, replace
 
 from swarmlet.cli.app import App
 from swarmlet.cli.common.polling import retry_on_conflict
@@ -73,7 +73,7 @@ def preview(
     from swarmlet.cli.stacks import older_planning  # noqa: PLC0415 - few deployments need it
 
     planned = older_planning.plan_here(app, stack, wanted, existing)
-    return PlanPreview(**asdict(planned.report) | {"steps": planned.with_differences()})
+    return PlanPreview(**asdict(replace(planned.report, steps=planned.with_differences())))
 
 
 def describe_migrations(plan: StackPlan) -> Iterator[str]:

@@ -148,7 +148,7 @@ _NEW_CONNECTION: Final[dict[str, str | int]] = {
 
 def client_packet(port: int, interface: str) -> Packet:
     """A sample of a client's first packet to a TCP port of the host; ``interface`` may be ""."""
-    fields = _NEW_CONNECTION | {"meta l4proto": "tcp", "tcp dport": port}
+    fields: dict[str, str | int] = {**_NEW_CONNECTION, "meta l4proto": "tcp", "tcp dport": port}
     fields |= {"ct mark": 0, "meta dsttype": "local"}
     arrival = {"meta iifname": interface} if interface else {}
     return Packet(TrafficKind.CLIENTS, "input", {**fields, **arrival})
@@ -160,7 +160,8 @@ def required_packets(
     """Samples of the packets that a node must accept or forward, for ``encrypted`` networks too."""
     on_underlay = _NEW_CONNECTION | ({"meta iifname": underlay} if underlay else {})
     # Our own rules keep it out of connection tracking.
-    tunnel = on_underlay | {
+    tunnel: dict[str, str | int] = {
+        **on_underlay,
         "ct state": "untracked",
         "meta l4proto": "udp",
         "udp dport": data_port,

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 import trio
+from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec.structs import replace
 from swarmlet.api.http.http1 import HttpLimits
 from swarmlet.api.server import Api
@@ -316,7 +317,8 @@ async def test_a_client_certificate_is_refused_on_the_node_port(rig, tmp_path):
 async def test_a_missing_or_foreign_certificate_is_refused(rig):
     certs = await rig.enroll("laptop")
     other, key = ca.create_root(wall_clock()), ca.new_key()
-    holder = ca.CertificateProfile("c1", "swarm-client", "laptop", names=(), uses=())
+    uses = [ExtendedKeyUsageOID.CLIENT_AUTH]
+    holder = ca.CertificateProfile("c1", "swarm-client", "laptop", names=(), uses=uses)
     day = Nanos(24 * 3600 * SECOND)
     forged = ca.sign(other, ca.signing_request(key), holder, now=wall_clock(), lifetime=day)
     with pytest.raises(DaemonUnreachable) as refused:
