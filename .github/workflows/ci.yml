@@ -22,11 +22,19 @@ jobs:
       fail-fast: false
       matrix:
         tier: [first, real]
+        python: ["3.15"]
+        include:
+          - {tier: first, python: "3.11"} # the oldest that a node may have
     steps:
       - uses: actions/checkout@v5
         with:
           # Tests take the earlier releases from the history, and are skipped in a shallow clone.
           fetch-depth: 0
           persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: ${{ matrix.python }}
+      - name: Make the environment with that Python, which sudo would not find
+        run: python -m venv .venv
       - name: Run one tier of the tests, and the checks with the first
         run: sudo .ci/run --${{ matrix.tier }}

@@ -16,7 +16,7 @@ from swarmlet.playground.images import BUSYBOX, build_archive
 
 #: The names that examples/guestbook uses. The versions inside are those of this machine.
 POSTGRES: Final = "postgres:15"
-PYTHON: Final = "python:3.13-slim"
+PYTHON: Final = "python:3.15-slim"
 
 _VERSIONS: Final = Path("/usr/lib/postgresql")
 #: The newest installed server of Debian's packages, or a path that does not exist.

@@ -207,15 +207,12 @@ def test_the_system_python_is_preferred_if_it_is_new_enough(tmp_path, minor, ver
     assert machine.environment == version
 
 
-@pytest.mark.parametrize(("options", "version"), [((), "3.11"), (("--no-engine",), "3.13")])
-def test_a_python_without_pidfd_open_is_chosen_only_for_a_client_install(
-    tmp_path, options, version
-):
-    """An activated environment of conda has such a Python first in PATH."""
-    machine = Machine(tmp_path, UBUNTU_22)
-    python = machine.python(13, ensurepip=True)
-    machine.program("python3", python.replace("in\n", "in\n  *pidfd_open*) exit 1 ;;\n", 1))
-    done = machine.install(*options)
+@pytest.mark.parametrize(("options", "version"), [((), "3.11"), (("--dev",), "3.15")])
+def test_only_development_prefers_the_newest_python_to_the_systems(tmp_path, options, version):
+    machine = Machine(tmp_path, DEBIAN_12)
+    for name, minor in (("system-python", 11), ("python3.14", 14), ("python3.15", 15)):
+        machine.program(name, machine.python(minor, ensurepip=True))
+    done = machine.install("--no-engine", *options)
     assert done.returncode == 0, done.stderr
     assert machine.environment == version
 

@@ -83,18 +83,19 @@ need_engine() {
 
 # A virtual environment needs Python 3.11 or later with ensurepip, which Debian packs separately.
 # A node gets its libraries from swarmlet setup, and needs no pip.
-# The daemon needs system calls that conda-forge's Python lacks; the command line does not.
 is_usable() {
-  local modules=ensurepip calls='from os import memfd_create, pidfd_open;'
+  local modules=ensurepip
   [ $purpose != node ] || modules='ssl, venv'
-  [ $engine != no ] || [ $purpose = node ] || calls=
-  "$1" -c "import sys, $modules; $calls sys.exit(sys.version_info < (3, 11))" >/dev/null 2>&1
+  "$1" -c "import sys, $modules; sys.exit(sys.version_info < (3, 11))" >/dev/null 2>&1
 }
 
 # The system's Python comes first: it gets security updates, does not vanish with a user's home
-# folder, and is an optimised build, which pyenv's by default is not.
+# folder, and is an optimised build, which pyenv's by default is not. Development uses the newest.
 find_python() { # sets python: the system's, python3, or the newest python3.N
-  for python in /usr/bin/python3 python3 $(compgen -c python3. | grep -xE 'python3\.[0-9]+' | sort -urV); do
+  local newest_first first=
+  newest_first=$(compgen -c python3. | grep -xE 'python3\.[0-9]+' | sort -urV) || true
+  [ $purpose != development ] || first=$newest_first
+  for python in $first /usr/bin/python3 python3 $newest_first; do
     if is_usable "$python"; then return; fi
   done
   python=
@@ -104,7 +105,7 @@ need_python() { # the present one lacks venv, or there is a newer one beside it
   local minor present
   present=$(python3 -c 'import sys; print(sys.version_info[1])' 2>/dev/null) || present=0
   [ "$present" -ge 11 ] || present=
-  for minor in $present 13 12 11 14; do
+  for minor in $present 15 14 13 12 11; do
     case $system in
       debian) if offered python3.$minor-venv; then packages+=(python3.$minor-venv); return; fi ;;
       redhat) if offered python3.$minor; then packages+=(python3.$minor); return; fi ;;
