@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.errors import NotAllowed, Unavailable
 from swarmlet.runtime import systemd
+from swarmlet.runtime.tls_socket import TlsSocket
 
 #: Where the daemon listens unless told otherwise.
 DEFAULT_SOCKET: Final = Path("/run/swarmlet/swarmlet.sock")
@@ -37,6 +38,7 @@ class TlsAddress(NamedTuple):
         """Build the client's context for mutual TLS. Raises CertificatesUnreadable."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.minimum_version = ssl.TLSVersion.TLSv1_3
+        context.sslsocket_class = TlsSocket
         try:
             context.load_verify_locations(self.certs / "ca.pem")
             context.load_cert_chain(self.certs / "cert.pem", self.certs / "key.pem")

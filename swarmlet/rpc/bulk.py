@@ -18,6 +18,7 @@ import trio
 
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.system_calls import TCP_NOTSENT_LOWAT
+from swarmlet.runtime.tls_socket import clear_errors
 
 T = TypeVar("T")
 
@@ -50,6 +51,7 @@ async def run_blocking(sock: socket.socket, work: Callable[[socket.socket], T]) 
     unclaimed = {0: sock}  # a cancellation may come before the thread begins
 
     def run() -> T:
+        clear_errors()  # a library may have used this thread before
         with unclaimed.pop(0):
             return work(sock)
 

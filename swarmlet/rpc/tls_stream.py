@@ -14,6 +14,8 @@ from typing import Final, TypeVar
 import trio
 from trio.lowlevel import cancel_shielded_checkpoint, checkpoint_if_cancelled
 
+from swarmlet.runtime.tls_socket import TlsSocket
+
 T = TypeVar("T")
 
 #: Bytes in one TLS record at most.
@@ -37,6 +39,7 @@ class TlsStream(trio.abc.Stream):
         handshake_steps: trio.Semaphore | None = None,
     ) -> None:
         raw.socket.getpeername()  # raises for a broken connection, which wrap_socket would leak
+        context.sslsocket_class = TlsSocket
         with socket.socket(fileno=raw.socket.detach()) as plain_socket:
             plain_socket.settimeout(0)
             self._socket = context.wrap_socket(

@@ -73,6 +73,17 @@ async def test_send_all_continues_after_a_partial_send_nowait(pair, size):
     assert received == data
 
 
+async def test_a_failed_send_does_not_break_another_connection_of_the_thread(pair):
+    client, _ = pair
+    broken, gone = await connected()
+    client.receive_nowait()  # the end of its handshake would empty OpenSSL's queue of errors
+    await gone.aclose()
+    async with broken:
+        with pytest.raises(trio.BrokenResourceError):
+            await broken.send_all(b"x")
+    assert [client.receive_nowait() for _ in range(3)] == [None] * 3
+
+
 async def test_data_sent_before_a_close_is_still_received(pair):
     client, server = pair
     await server.send_all(b"bye")
