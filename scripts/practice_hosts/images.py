@@ -2,6 +2,7 @@
 
 import importlib.util
 import io
+import os
 import re
 import subprocess
 import sys
@@ -85,7 +86,7 @@ def postgres_root(start: str) -> bytes:
 
 def python_image() -> bytes:
     """An archive for ``docker load``. It has pip, which finds psycopg2 installed."""
-    program, library = Path(sys.executable).resolve(), Path(sysconfig.get_path("stdlib"))
+    program, library = Path(sys.executable).resolve(), Path(sysconfig.get_path("stdlib")).resolve()
     site = Path(sysconfig.get_path("purelib"))
     packages = [path for name in ("pip", "pip-*", "psycopg2*") for path in site.glob(name)]
     binaries = [program, *library.glob("lib-dynload/*.so"), *site.glob("psycopg2/*.so")]
@@ -93,14 +94,17 @@ def python_image() -> bytes:
     files = {path: path for path in (library, *system_libraries)}
     files |= {Path("/packages") / path.name: path for path in packages}
     files[Path("/bin/python")] = program
-    variables = ["PATH=/bin", "PYTHONPATH=/packages", f"PYTHONHOME={sys.base_prefix}"]
+    home = Path(sys.base_prefix).resolve()
+    variables = ["PATH=/bin", "PYTHONPATH=/packages", f"PYTHONHOME={home}"]
+    variables.append(f"LD_LIBRARY_PATH={home}/lib")  # conda's looks for libraries beside itself
     root = root_archive(files, _PYTHON_UNUSED, {}, {"tmp": 0})
     return build_archive(root, [PYTHON], {"Env": variables, "Cmd": ["python"]})
 
 
 def libraries(binaries: Sequence[Path]) -> list[Path]:
     linked = subprocess.run(["ldd", *binaries], capture_output=True, text=True, check=True).stdout
-    return sorted(set(map(Path, re.findall(r"(/\S+) \(0x", linked))))
+    # A relative search path gives one library several names, which an engine refuses in an archive.
+    return sorted({Path(os.path.normpath(name)) for name in re.findall(r"(/\S+) \(0x", linked)})
 
 
 def root_archive(
