@@ -5,6 +5,7 @@ same (tests/property). So it can be thrown away at any time, and a new leader bu
 """
 
 import copy
+from collections.abc import Container
 from typing import Final, TypeVar
 
 import msgspec
@@ -203,11 +204,11 @@ class NodeSet:
             _count_task(load, task, -1)
 
 
-def load_of(view: StoreView, node: Node, *, without: str = "") -> NodeInfo:
-    """The load of one node; ``without`` names a task that does not count."""
+def load_of(view: StoreView, node: Node, *, without: Container[str] = ()) -> NodeInfo:
+    """The load of one node; ``without`` has the IDs of tasks that do not count."""
     load = NodeInfo(node)
     for task in view.tasks_on_node(node.id):
-        if task.id != without and _occupies_node(task):
+        if task.id not in without and _occupies_node(task):
             _count_task(load, task, 1)
     return load
 

@@ -599,4 +599,7 @@ def fits_instead(view: StoreView, task: Task, other: Task) -> bool:
     """Whether ``task`` would fit on the node of ``other`` after ``other`` has ended."""
     node = view.node(other.node_id)
     needs = TaskRequirements.from_task(task).with_sidecars(view, task)
-    return node is not None and needs.failed_filter(load_of(view, node, without=other.id)) is None
+    # A held successor has the same room as ``other``. If it counted, nothing would ever fit there.
+    held = (t.id for t in view.tasks_in_slot(other.slot_key) if t.desired is TaskState.READY)
+    without = {other.id, *held}
+    return node is not None and needs.failed_filter(load_of(view, node, without=without)) is None

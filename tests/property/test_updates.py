@@ -263,6 +263,13 @@ def test_an_update_survives_the_loss_of_its_leader_at_every_step(
         assert update.outcome() == quiet.outcome(), step
 
 
+def test_a_rollback_ends_although_a_replica_without_a_place_has_taken_that_of_the_failed_one():
+    config = UpdateConfig(parallelism=1, failure_action="rollback", order="stop-first")
+    update = undisturbed(Story(len(NODES) + 1, config, (FAILED,), limited=True))
+    check_end(update)
+    assert [task.spec.container.image for task in update.running()] == [OLD] * len(NODES)
+
+
 @given_few(stories)
 def test_an_update_survives_a_leader_lost_after_every_single_command(story):
     """No leader ever commits two."""
