@@ -3,7 +3,6 @@
 import io
 import os
 import subprocess
-import sysconfig
 import tarfile
 from importlib import metadata
 from pathlib import Path
@@ -34,16 +33,21 @@ SERVER = ("sh", "-c", "echo page >/index.html; exec httpd -f -p 80 -h /")
 
 
 def _release_archive(folder: Path) -> bytes:
-    """Pack 0.2.0 with the libraries of this environment."""
+    """Pack 0.2.0 with today's libraries, for the system's Python."""
+    ask = ["/usr/bin/python3", "-c", "import sysconfig; print(sysconfig.get_python_version())"]
+    version = subprocess.check_output(ask, text=True).strip()
+    platform = PythonPlatform(version, os.uname().machine, os.confstr("CS_GNU_LIBC_VERSION"))
+    libraries = folder / "libraries"
+    with tarfile.open(fileobj=io.BytesIO(bundle.pack(platform))) as packed:
+        packed.extraction_filter = lambda entry, _: entry
+        packed.extractall(libraries, (e for e in packed if not e.name.startswith("swarmlet/")))
     archive = io.BytesIO()
-    platform = PythonPlatform(sysconfig.get_python_version(), os.uname().machine, "glibc 2.99")
     with tarfile.open(fileobj=archive, mode="w") as tar:
         tar.add(unpacked(RELEASES[1], folder) / "swarmlet", "swarmlet")
+        tar.add(libraries, "libraries")
         only_for_releases = bundle.Requirement("structlog", metadata.version("structlog"), "")
-        for requirement in (*bundle.locked_requirements(), only_for_releases):
-            files = bundle.installed_files(requirement, platform)
-            for name, path in (*files.items(), *bundle._bytecode(files, platform)):
-                tar.add(path, f"libraries/{name}")
+        for name, path in bundle.installed_files(only_for_releases, platform).items():
+            tar.add(path, f"libraries/{name}")
     return archive.getvalue()
 
 

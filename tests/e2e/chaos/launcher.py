@@ -23,6 +23,9 @@ def use_code(folder: Path) -> None:
     """Import swarmlet from the chosen place, here and in the programs that the daemon starts."""
     os.environ["PYTHONPATH"] = code = (folder / CODE).read_text()
     sys.path.insert(0, code)
+    # A release has one, which Python runs only if it finds it at its start.
+    if (additions := Path(code, "sitecustomize.py")).exists():
+        runpy.run_path(str(additions))
 
 
 def shift_clock(folder: Path) -> None:

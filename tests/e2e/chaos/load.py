@@ -130,7 +130,7 @@ def program(folder: Path) -> list[str]:
     """Return ``service create`` options that mount this machine's Python into a container."""
     folders = [p for p in ("/usr", "/lib", "/lib64") if Path(p).is_dir()]
     if not Path(sys.base_prefix).is_relative_to("/usr"):
-        folders.append(sys.base_prefix)
+        folders.append(str(Path(sys.base_prefix).resolve()))
     mounts = [f"type=bind,source={Path(p).resolve()},target={p},readonly" for p in folders]
     mounts.append(f"type=bind,source={folder},target={FOLDER}")
     return [f"--mount={mount}" for mount in mounts]
