@@ -1,4 +1,4 @@
-"""The common prefix of texts or bytes that are no paths. Pure."""
+"""Finds the common prefix of several strings, character by character. Pure."""
 
 from collections.abc import Sequence
 from typing import TypeVar

@@ -1,4 +1,4 @@
-"""Calls of Linux that Python has only if it was built with new headers, which conda-forge's is not.
+"""Linux system calls that some builds of Python lack, such as conda-forge's.
 
 They behave as their namesakes in ``os`` and ``signal``, and raise OSError.
 """
@@ -24,7 +24,7 @@ def memfd_create(name: str) -> int:
 
 
 def pidfd_open(pid: int) -> int:
-    """A descriptor of a process, which outlasts its number and becomes readable at its end."""
+    """Open a descriptor for a process. It becomes readable when the process exits."""
     return _system_call(_PIDFD_OPEN, pid, 0)
 
 

@@ -263,7 +263,7 @@ def test_an_update_survives_the_loss_of_its_leader_at_every_step(
         assert update.outcome() == quiet.outcome(), step
 
 
-def test_a_rollback_ends_although_a_replica_without_a_place_has_taken_that_of_the_failed_one():
+def test_a_rollback_completes_after_a_pending_replica_has_taken_the_failed_replicas_node():
     config = UpdateConfig(parallelism=1, failure_action="rollback", order="stop-first")
     update = undisturbed(Story(len(NODES) + 1, config, (FAILED,), limited=True))
     check_end(update)

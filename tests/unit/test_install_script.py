@@ -208,7 +208,7 @@ def test_the_system_python_is_preferred_if_it_is_new_enough(tmp_path, minor, ver
 
 
 @pytest.mark.parametrize(("options", "version"), [((), "3.11"), (("--dev",), "3.15")])
-def test_only_development_prefers_the_newest_python_to_the_systems(tmp_path, options, version):
+def test_only_a_development_install_chooses_the_newest_python(tmp_path, options, version):
     machine = Machine(tmp_path, DEBIAN_12)
     for name, minor in (("system-python", 11), ("python3.14", 14), ("python3.15", 15)):
         machine.program(name, machine.python(minor, ensurepip=True))
