@@ -239,23 +239,38 @@ class _SchedulingPass:
             return
         needs = requirements(self._view, self._nodes.policies, group[0])
         self._preemptor = None
+        for batch in self._batches(self._with_expected_usage(group), needs):
+            staying = self._still_counted(batch, needs)
+            for load, task in staying:
+                load.count_task(task, 1)
+            self._place(batch, group, needs)
+            for load, task in staying:
+                load.count_task(task, -1)
+
+    def _batches(self, group: list[Task], needs: TaskRequirements) -> list[list[Task]]:
+        """The tasks to place together. With a limit for each node, each successor goes alone."""
+        if not needs.max_replicas:
+            return [group]
+        replacing = {task.slot_key for _, task in self._discounted}
+        successors = [[task] for task in group if task.slot_key in replacing]
+        others = [task for task in group if task.slot_key not in replacing]
+        return [*successors, others] if others else successors
+
+    def _still_counted(
+        self, batch: list[Task], needs: TaskRequirements
+    ) -> list[tuple[NodeInfo, Task]]:
+        """The tasks that are being replaced, but keep their places against these new ones."""
+        counted = []
         # To affinities and preemption, the replaced tasks of other services are still there.
-        sees_others = needs.affinities is not NO_AFFINITIES or self._may_preempt(needs)
-        others = (
-            [d for d in self._discounted if d[1].service_id != needs.service_id]
-            if sees_others
-            else []
-        )
+        if needs.affinities is not NO_AFFINITIES or self._may_preempt(needs):
+            counted += [d for d in self._discounted if d[1].service_id != needs.service_id]
         if needs.max_replicas:
-            # A task whose successor is of another version keeps its place, for it may never stop.
-            slots = {task.slot_key for task in group}
+            # A task leaves its place only to its own successor. Another would run beside it above
+            # the limit, and cost a replica if either successor failed.
+            slots = {task.slot_key for task in batch}
             own = (d for d in self._discounted if d[1].service_id == needs.service_id)
-            others += [d for d in own if d[1].slot_key not in slots]
-        for load, task in others:
-            load.count_task(task, 1)
-        self._place(self._with_expected_usage(group), needs)
-        for load, task in others:
-            load.count_task(task, -1)
+            counted += [d for d in own if d[1].slot_key not in slots]
+        return counted
 
     def _with_expected_usage(self, group: list[Task]) -> list[Task]:
         service_id = group[0].service_id
@@ -265,17 +280,15 @@ class _SchedulingPass:
             return group
         return [t if t.usage or t.nominated_node else replace(t, usage=usage) for t in group]
 
-    def _place(self, group: list[Task], needs: TaskRequirements) -> None:
+    def _place(self, batch: list[Task], group: list[Task], needs: TaskRequirements) -> None:
         unpinned = []
         replacing_lost = []
         has_mounts = group[0].has_mounts
-        # A plugin may refuse its volume to a second node. And with a limit for each node, one task
-        # could take the place of another's predecessor, and start before that has stopped.
-        has_plugin = any(map(replacement.is_plugin_volume, group[0].spec.container.mounts))
-        stays = has_plugin or (needs.max_replicas > 0 and len(group) > 1)
+        # A plugin may refuse its volume to a second node.
+        stays = any(map(replacement.is_plugin_volume, group[0].spec.container.mounts))
         service = self._view.service(group[0].service_id)
         may_sleep = has_mounts and service is not None and sleepers.may_sleep(service.spec)
-        for task in group:
+        for task in batch:
             data_node, wait = volumes.affinity(self._view, task) if has_mounts else ("", "")
             if has_mounts and not wait:
                 wait = handover.reason_to_wait(self._view, task, sleeps=may_sleep)

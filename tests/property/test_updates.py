@@ -270,6 +270,22 @@ def test_a_rollback_completes_after_a_pending_replica_has_taken_the_failed_repli
     assert [task.spec.container.image for task in update.running()] == [OLD] * len(NODES)
 
 
+@pytest.mark.parametrize(
+    ("parallelism", "ratio", "bad"),
+    [(2, 0.0, (None, None, STUCK)), (2, 0.3, (None, FAILED, FAILED)), (3, 0.3, (FAILED, STUCK))],
+)
+def test_a_start_first_rollback_completes_with_more_replicas_than_places(parallelism, ratio, bad):
+    config = UpdateConfig(
+        parallelism=parallelism,
+        failure_action="rollback",
+        max_failure_ratio=ratio,
+        order="start-first",
+    )
+    update = undisturbed(Story(len(NODES) + 1, config, bad, limited=True))
+    check_end(update)
+    assert [task.spec.container.image for task in update.running()] == [OLD] * len(NODES)
+
+
 @given_few(stories)
 def test_an_update_survives_a_leader_lost_after_every_single_command(story):
     """No leader ever commits two."""

@@ -192,12 +192,14 @@ def test_start_first_stops_the_old_task_when_the_new_one_runs(world):
     assert world.task(old.id).desired is TaskState.SHUTDOWN
 
 
-def test_start_first_finds_room_beside_the_old_task(world):
+@pytest.mark.parametrize("parallelism", [0, 1, 2])
+def test_start_first_finds_room_beside_the_old_task(world, parallelism):
     """Each node is at its limit of one replica, but the old task does not count against it."""
     placement = Placement(max_replicas=1)
     deployed(world, placement=placement)
     before = {task.slot: task.node_id for task in world.wanted()}
-    world.update(a_service(image=NEW, placement=placement, update=START_FIRST))
+    config = UpdateConfig(parallelism=parallelism, order="start-first")
+    world.update(a_service(image=NEW, placement=placement, update=config))
     world.finish()
     assert images(world) == [NEW] * 3
     assert {task.slot: task.node_id for task in world.wanted()} == before
