@@ -57,9 +57,7 @@ class PlanRunner:
         self._timers = timers
         self._now = now
         self._judge = PlanJudge(view, stack, plan, now)
-        terms = waiting.Terms(
-            stack, self._judge.services(), plan.timeout, self._judge.is_atomic, step=len(plan.taken)
-        )
+        terms = waiting.Terms(stack, self._judge.services(), plan.timeout, self._judge.is_atomic)
         self._waiting = waiting.ServiceWait(view, terms, timers, now)
 
     def decide(self, new_id: Callable[[], str], pulled: pulls.PullResults) -> AnyCommand | None:
@@ -132,6 +130,8 @@ class PlanRunner:
         if not progress.taken:
             awaited = (verdict for _, verdict in executor.unmet_dependencies())
             return self._wait(list(awaited))
+        if progress.writes:
+            self._timers.note_change()
         return TakeSteps(
             stack=self._stack,
             id=self._plan.id,

@@ -37,8 +37,6 @@ class Terms(NamedTuple):
     is_atomic: bool
     #: Whether the stack's next command waits for its end.
     holds_stack: bool = True
-    #: How many steps it has taken. Each is progress, after which it is not stuck.
-    step: int = 0
 
 
 class ServiceWait:
@@ -91,11 +89,11 @@ class ServiceWait:
         return None
 
     def stuck_for(self, awaited: Sequence[Verdict]) -> int:
-        """How long all awaited services have been stuck or running since the last step."""
+        """How long all awaited services have been stuck or running since the last change."""
         # A service may crash only because another one still starts. Between its crashes it runs
         # for a moment, which must not count as progress.
         is_stuck = all(v.is_stuck or v.progress is Readiness.RUNNING for v in awaited)
-        return self._timers.lasted(f"stuck at {self._terms.step}", self._now, holds=is_stuck)
+        return self._timers.obstacles.lasted("stuck", self._now, holds=is_stuck)
 
     def runs_job(self) -> bool:
         """Whether a job of the plan or version is running, and has not failed so far."""
@@ -107,11 +105,12 @@ class ServiceWait:
 
         The time is that of one task, so a rolling update that makes progress does not count.
         """
+        timers = self._timers.obstacles
         found = [
             service.spec.name
             for service in filter(None, map(self._view.service_by_name, names))
             for task in _tasks_awaiting_health(self._view, service)
-            if self._timers.lasted(f"health of {task.id}", self._now, holds=True) > GIVES_WAY_AFTER
+            if timers.lasted(f"health of {task.id}", self._now, holds=True) > GIVES_WAY_AFTER
         ]
         return min(found, default="")
 
