@@ -16,6 +16,7 @@ from swarmlet.model.api import plan_routes
 from swarmlet.model.api.work import Cancellation, Work, WorkState, WorkSubject, work_id
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER
+from swarmlet.model.stack_planning.history import make_a_difference
 from swarmlet.model.stack_plans import FailureCause, Goal, Plan, PlanKind, PlanState
 from swarmlet.model.stacks import DEFAULT_TIMEOUT, Deployment
 from swarmlet.runtime.clock import SECOND, Instant
@@ -56,6 +57,8 @@ def stack_work(view: StoreView, stack: str, now: Instant, *, since: int) -> Iter
         version = versions.get(ident)
         if ended_plan and _has_last_word(ended_plan, version):
             work = _with_plan_end(view, work, ended_plan)
+        elif ended_plan and version and (repetition := _repetition_of(history, version)):
+            work = _with_version(view, work, repetition)
         elif version:
             was_cut_short = version.state is DeploymentState.FAILED and _was_overtaken(ended_plan)
             work = _with_version(view, replace(work, was_overtaken=was_cut_short), version)
@@ -85,6 +88,23 @@ def _has_last_word(plan: Plan, version: Deployment | None) -> bool:
     has_seen_them_serve = plan.goal is not Goal.WRITTEN and not plan.unsettled
     is_conclusive = plan.failure is not None or has_seen_them_serve
     return is_conclusive and version.state is DeploymentState.SUPERSEDED
+
+
+def _repetition_of(history: Sequence[Deployment], version: Deployment) -> Deployment | None:
+    """The version that has superseded this one without a change, and tries its services on.
+
+    Otherwise a watchdog's ``up`` would turn a colleague's slow deployment into a failure.
+    """
+    if version.state is not DeploymentState.SUPERSEDED:
+        return None
+    passed: list[Deployment] = []
+    for later in (each for each in history if each.number > version.number):
+        passed.append(later)
+        if later.state is not DeploymentState.SUPERSEDED:
+            has_all = set(version.services) <= set(later.services)
+            is_same = has_all and not make_a_difference(passed)
+            return later if is_same and later.state is not DeploymentState.FAILED else None
+    return None
 
 
 def _was_overtaken(plan: Plan | None) -> bool:

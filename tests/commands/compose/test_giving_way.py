@@ -80,6 +80,28 @@ def test_a_deployment_that_waits_for_health_does_not_give_way_to_its_own_repetit
     assert "gave way" not in first.err
 
 
+@pytest.mark.parametrize(
+    "fault", [{"image": "deaf:1"}, {"deploy": {"placement": {"constraints": [IN_ZONE]}}}]
+)
+def test_repetitions_of_a_stuck_deployment_do_not_delay_its_correction(shop, fault):
+    db = APP | {"healthcheck": CHECK}
+    mistakes = []
+    for _ in range(4):
+        mistakes.append(shop.start_deploying({"services": {"db": db | fault}}))
+        shop.cluster.sleep(10)
+    shop.deploy({"services": {"db": db}}, "--timeout=20s")
+    assert [shop.cluster.finish(each).status for each in mistakes] == [9] * 4
+
+
+def test_a_correction_gets_its_own_time_before_it_gives_way_to_the_next_one(shop, monkeypatch):
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 20)
+    commands = [never_healthy(shop)]
+    for image in ("slow:1", "app:1"):
+        shop.cluster.sleep(10)
+        commands.append(shop.start_deploying(with_database(image)))
+    assert [shop.cluster.finish(each).status for each in commands] == [9, 0, 0]
+
+
 def test_an_identical_deployment_does_not_end_one_whose_task_finds_no_node(shop):
     file = {"services": {"web": APP | {"deploy": {"placement": {"constraints": [IN_ZONE]}}}}}
     first = shop.start_deploying(file)
@@ -203,6 +225,24 @@ def test_a_corrected_version_that_never_served_is_not_listed_as_a_success(shop):
     [mistake] = shop.cluster.get("/swarmlet/work")["Work"]
     up("app:1")
     assert "before all services ran" in error_of(shop.run(f"work follow {mistake['ID']}", 9))
+
+
+@pytest.mark.parametrize(
+    ("repetitions", "status"),
+    [(["up -d"], 0), (["up -d", "up --wait"], 0), (["up -d job"], 9), (["up -d --scale db=2"], 9)],
+)
+def test_a_slow_version_has_the_result_of_an_up_that_only_runs_its_job_again(
+    shop, monkeypatch, repetitions, status
+):
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 90)
+    job = APP | {"image": "completes:2", "deploy": {"mode": "replicated-job"}}
+    shop.write({"services": {"db": APP | {"image": "slow:1", "healthcheck": CHECK}, "job": job}})
+    shop.run("compose -p shop up -d")
+    [slow] = shop.cluster.get("/swarmlet/work")["Work"]
+    follower = shop.cluster.start("work", "follow", slow["ID"])
+    for line in repetitions:
+        shop.run(f"compose -p shop {line}")
+    assert shop.cluster.finish(follower).status == status
 
 
 def test_a_newly_pulled_image_does_not_give_way_to_an_up_that_would_keep_it(shop, monkeypatch):
