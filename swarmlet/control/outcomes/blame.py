@@ -52,10 +52,14 @@ def for_crashes(view: StoreView, service: Service, outcome: VersionOutcome) -> i
 def for_update(view: StoreView, service: Service, outcome: VersionOutcome) -> int:
     """As :func:`for_crashes`, for an update that has just failed."""
     # It has outlasted its grace period, so only a service that is still away excuses it.
-    crashes = [each.last for each in outcome.incidents if each.streak]
-    was_excused = bool(crashes) and all(crash.is_excused for crash in crashes)
-    is_excused = was_excused and siblings.is_one_away(view, service)
+    is_excused = has_only_excused_crashes(outcome) and siblings.is_one_away(view, service)
     return _culprit(view, service, outcome, is_excused=is_excused)
+
+
+def has_only_excused_crashes(outcome: VersionOutcome) -> bool:
+    """Whether a service keeps crashing, and the last crash of each replica has an excuse."""
+    crashes = [each.last for each in outcome.incidents if each.streak]
+    return bool(crashes) and all(crash.is_excused for crash in crashes)
 
 
 def _culprit(

@@ -210,11 +210,11 @@ def _absences_of(view: StoreView, service: Service) -> Iterator[Absence]:
 
 
 def _taken_away_at(view: StoreView, service: Service, task: Task) -> Instant:
-    """When a task's process was last ended by something other than itself; 0 if it never was.
+    """When a task was last ended by something other than itself, even during its start; else 0.
 
     Its own crash does not count: it may follow from the very version that is being judged.
     """
-    if not task.running_at:
+    if not task.node_id:
         return Instant(0)
     is_shut_down = task.desired is TaskState.SHUTDOWN and not restart.ended_by_itself(task)
     # An older task was replaced by an update, which may be part of the deployment that is judged.

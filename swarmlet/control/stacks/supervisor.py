@@ -205,8 +205,11 @@ class _OpenVersion:
         has_settled = self._waiting.has_settled(awaited, self._monitor_period())
         if not awaited:
             return self._finish(has_settled=has_settled)
-        if self._is_disturbed_after_coming_up():
-            return self._set_state(DeploymentState.SUCCEEDED)
+        if self._is_disturbed():
+            # As when the next deployment follows, only a failure that is blamed on it counts now.
+            if version.state is DeploymentState.MONITORING:
+                return self._set_state(DeploymentState.SUCCEEDED)
+            awaited = self._without_excused(awaited)
         # Its command has seen it come up, and has not waited for Docker's monitor period.
         if version.state is DeploymentState.MONITORING and all(v.is_monitored for v in awaited):
             return []
@@ -229,16 +232,18 @@ class _OpenVersion:
         is_only_slow = has_default_limit and progress is Readiness.STARTING
         return progress in {Readiness.IN_RELEASE, Readiness.STOPPED} or is_only_slow
 
-    def _is_disturbed_after_coming_up(self) -> bool:
-        """Whether all services have come up, and one was then stopped, moved or lost.
-
-        As when the next deployment follows, only a failure that is blamed on it counts from then.
-        """
+    def _is_disturbed(self) -> bool:
+        """Whether a service was stopped, moved or lost since the version's last write."""
         version = self._version
-        if version.state is not DeploymentState.MONITORING or version.atomic or version.is_rollback:
+        if version.atomic or version.is_rollback:
             return False
         services = stack_services(self._view, self._stack)
         return any(siblings.was_taken_away(self._view, s, version.written_at) for s in services)
+
+    def _without_excused(self, awaited: Sequence[Verdict]) -> list[Verdict]:
+        """What is still waited for, if a service has only crashed for lack of another."""
+        others = [each for each in awaited if not verdict.is_excused(self._view, each)]
+        return others or [each._replace(progress=Readiness.HINDERED) for each in awaited]
 
     def _unproven_recovery(self) -> list[Verdict]:
         found = unproven_recovery(self._view, self._stack, self._version, self._services, self._now)

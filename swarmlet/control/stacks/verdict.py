@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from swarmlet.control import failure_texts, updater
 from swarmlet.control.health import ServiceHealth, health_of
-from swarmlet.control.outcomes import trial
+from swarmlet.control.outcomes import blame, trial
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.model import older_texts
 from swarmlet.model.deployment_states import DeploymentState
@@ -105,6 +105,14 @@ def awaited_by(view: StoreView, stack: str, deployment: Deployment) -> list[Verd
         if (service := view.service_by_name(name))
     )
     return [each for each in verdicts if each.progress is not Readiness.RUNNING]
+
+
+def is_excused(view: StoreView, verdict: Verdict) -> bool:
+    """Whether a verdict rests on crashes, and each of them has come while a service was away."""
+    service = view.service_by_name(verdict.service)
+    if service is None or verdict.cause not in {OutcomeCause.CRASHING, OutcomeCause.CRASH_LOOP}:
+        return False
+    return blame.has_only_excused_crashes(outcome_of(view, service))
 
 
 def crashing(view: StoreView, names: Iterable[str]) -> tuple[str, ...]:

@@ -17,7 +17,7 @@ def shop(make_cluster, monkeypatch):
     return Shop(make_cluster(workers=2))
 
 
-def deploy(shop, image, db_node="== n2"):
+def write(shop, image, db_node="== n2"):
     def on(rule):
         return {"placement": {"constraints": [f"node.hostname {rule}"]}}
 
@@ -25,6 +25,10 @@ def deploy(shop, image, db_node="== n2"):
     rolls_back = {"update_config": {"failure_action": "rollback"}}
     web = {"image": image, "restart": "always", "deploy": on("== n1") | rolls_back}
     shop.write({"services": {"db": db, "web": web}})
+
+
+def deploy(shop, image, db_node="== n2"):
+    write(shop, image, db_node)
     shop.run(UP)
     # The command stops waiting at about the time when the database serves.
     shop.cluster.until(lambda: shop.history()[0]["State"] != "converging")
@@ -71,6 +75,26 @@ def test_a_version_outlasts_the_absence_of_its_database(shop, away, back, is_upd
     shop.cluster.sleep(100)
     assert shop.running_images("web") == ["app:2"]
     assert state_of(shop, 1 + is_update) == "succeeded"
+
+
+@pytest.mark.parametrize(
+    ("away", "back"),
+    [("compose -p shop stop db", "service start -d shop_db"), ("lose n2", "boot n2")],
+)
+@pytest.mark.parametrize(("seconds", "state"), [(30, "succeeded"), (240, "failed")])
+def test_a_version_is_not_blamed_while_a_database_is_away_that_has_yet_to_serve(
+    shop, monkeypatch, away, back, seconds, state
+):
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 60)
+    write(shop, "app:1")
+    shop.run(UP)
+    run_or_act(shop, away)
+    crash_web(shop, 90)
+    assert state_of(shop, 1) == "converging"
+    run_or_act(shop, back)
+    crash_web(shop, seconds)
+    shop.cluster.sleep(150)
+    assert state_of(shop, 1) == state
 
 
 @pytest.mark.parametrize("is_update", [False, True])
