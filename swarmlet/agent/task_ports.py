@@ -3,7 +3,6 @@
 So it needs no program in the image, and reaches a port that listens only at 127.0.0.1.
 """
 
-import ctypes
 import os
 import socket
 from concurrent.futures import ThreadPoolExecutor
@@ -18,6 +17,7 @@ from swarmlet.rpc import one_offs as streams
 from swarmlet.rpc.listener import RemoteNode
 from swarmlet.rpc.tls_stream import TlsStream
 from swarmlet.runtime.splice import splice
+from swarmlet.runtime.system_calls import checked, libc
 
 #: Timeout in seconds for a connection, as to a server whose queue is full.
 _CONNECT_TIMEOUT: Final = 10.0
@@ -85,10 +85,8 @@ def socket_of(pid: int, family: socket.AddressFamily) -> socket.socket:
     """Create a socket in the network namespace of a process, where it stays for good."""
 
     def create() -> socket.socket:
-        libc = ctypes.CDLL(None, use_errno=True)
         with open(f"/proc/{pid}/ns/net", "rb") as namespace:  # noqa: PTH123
-            if libc.setns(namespace.fileno(), _NETWORK) < 0:
-                raise OSError(ctypes.get_errno(), "setns")
+            checked(libc.setns(namespace.fileno(), _NETWORK), namespace.name)
         return socket.socket(family)
 
     # A thread of its own, which ends. One of trio's would do its next job in that namespace.

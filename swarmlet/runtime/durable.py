@@ -173,15 +173,12 @@ def sync_file_systems(folders: Iterable[Path]) -> None:
 
     ``os.sync`` would also wait for the disks of volumes, and for a file server that is away.
     """
-    import ctypes  # noqa: PLC0415 - every command imports this module
+    from swarmlet.runtime.system_calls import checked, libc  # noqa: PLC0415 - commands start faster
 
-    libc = ctypes.CDLL(None, use_errno=True)
     devices = {folder.stat().st_dev: folder for folder in folders if folder.is_dir()}
     for folder in devices.values():
         fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
         try:
-            if libc.syncfs(fd):
-                number = ctypes.get_errno()
-                raise OSError(number, os.strerror(number), str(folder))
+            checked(libc.syncfs(fd), str(folder))
         finally:
             os.close(fd)

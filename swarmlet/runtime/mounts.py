@@ -1,11 +1,12 @@
 """Calls mount(2) and umount(2) directly, since the programs cannot take file descriptors."""
 
 import ctypes
-import os
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Final, TypeVar
+
+from swarmlet.runtime.system_calls import checked, libc
 
 # linux/mount.h
 _NO_SETUID: Final = 2
@@ -18,8 +19,6 @@ _MOUNTS: Final = 0x20000
 
 _T = TypeVar("_T")
 
-_libc: Final = ctypes.CDLL(None, use_errno=True)
-
 
 def in_namespace_of(pid: int, work: Callable[[], _T]) -> _T:
     """Call a function inside the mount namespace of a process. Blocks."""
@@ -29,8 +28,8 @@ def in_namespace_of(pid: int, work: Callable[[], _T]) -> _T:
 
     def enter_and_work() -> _T:
         with namespace.open("rb") as file:
-            _check(_libc.unshare(_FOLDERS))  # setns(2) refuses a thread that shares its root
-            _check(_libc.setns(file.fileno(), _MOUNTS))
+            checked(libc.unshare(_FOLDERS))  # setns(2) refuses a thread that shares its root
+            checked(libc.setns(file.fileno(), _MOUNTS))
         return work()
 
     with ThreadPoolExecutor(1) as own_thread:  # which ends, so that no other work runs there
@@ -41,22 +40,16 @@ def mount_tmpfs(folder: Path, size: int) -> None:
     """Mount a tmpfs for root alone, whose programs can run. Raises OSError."""
     flags = ctypes.c_ulong(_NO_SETUID | _NO_DEVICES)
     options = f"size={size},mode=0700".encode()
-    _check(_libc.mount(b"tmpfs", bytes(folder), b"tmpfs", flags, options))
+    checked(libc.mount(b"tmpfs", bytes(folder), b"tmpfs", flags, options))
 
 
 def bind(descriptor: int, target: Path) -> None:
     """Bind-mount an open file or folder by its descriptor, since its path may have changed."""
     source = f"/proc/self/fd/{descriptor}".encode()
-    _check(_libc.mount(source, bytes(target), None, ctypes.c_ulong(_BIND), None))
+    checked(libc.mount(source, bytes(target), None, ctypes.c_ulong(_BIND), None))
 
 
 def detach(target: Path) -> None:
     """Unmount what is mounted at a path and below it, if anything. Containers keep their copies."""
-    while _libc.umount2(bytes(target), _DETACH) == 0:
+    while libc.umount2(bytes(target), _DETACH) == 0:
         pass
-
-
-def _check(result: int) -> None:
-    if result < 0:
-        number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))

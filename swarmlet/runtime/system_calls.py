@@ -1,6 +1,6 @@
-"""Linux system calls that some builds of Python lack, such as conda-forge's.
+"""Calls the C library for the Linux system calls that Python lacks, or some of its builds do.
 
-They behave as their namesakes in ``os`` and ``signal``, and raise OSError.
+The functions behave as their namesakes in Linux, and raise OSError.
 """
 
 import ctypes
@@ -10,17 +10,18 @@ from typing import Final
 # Numbers of system calls are the same on every architecture since Linux 5.0.
 _PIDFD_SEND_SIGNAL: Final = 424
 _PIDFD_OPEN: Final = 434
+_PIDFD_GETFD: Final = 438
 
 # linux/memfd.h, linux/tcp.h
 _MFD_CLOEXEC: Final = 1
 TCP_NOTSENT_LOWAT: Final = 25
 
-_libc: Final = ctypes.CDLL(None, use_errno=True)
+libc: Final = ctypes.CDLL(None, use_errno=True)
 
 
 def memfd_create(name: str) -> int:
     """The descriptor of a new file in memory. Child processes do not inherit it."""
-    return _checked(_libc.memfd_create(name.encode(), _MFD_CLOEXEC))
+    return checked(libc.memfd_create(name.encode(), _MFD_CLOEXEC))
 
 
 def pidfd_open(pid: int) -> int:
@@ -32,13 +33,19 @@ def pidfd_send_signal(pidfd: int, number: int) -> None:
     _system_call(_PIDFD_SEND_SIGNAL, pidfd, number, 0, 0)
 
 
+def pidfd_getfd(pidfd: int, descriptor: int) -> int:
+    """Copy a descriptor of another process into this one."""
+    return _system_call(_PIDFD_GETFD, pidfd, descriptor, 0)
+
+
 def _system_call(*words: int) -> int:
     # As an int, an argument would leave the upper half of a pointer undefined.
-    return _checked(_libc.syscall(*map(ctypes.c_long, words)))
+    return checked(libc.syscall(*map(ctypes.c_long, words)))
 
 
-def _checked(result: int) -> int:
+def checked(result: int, *subject: str) -> int:
+    """The result of a call of ``libc``. If that has failed, raises OSError about the subject."""
     if result < 0:
         number = ctypes.get_errno()
-        raise OSError(number, os.strerror(number))
+        raise OSError(number, os.strerror(number), *subject)
     return result

@@ -8,7 +8,13 @@ from io import FileIO
 from pathlib import Path
 
 import pytest
-from swarmlet.runtime.system_calls import memfd_create, pidfd_open, pidfd_send_signal
+from swarmlet.runtime.system_calls import (
+    checked,
+    libc,
+    memfd_create,
+    pidfd_open,
+    pidfd_send_signal,
+)
 
 
 def test_a_file_in_memory_can_be_read_by_its_path_and_is_not_inherited():
@@ -28,3 +34,9 @@ def test_a_process_gets_a_signal_through_its_descriptor_until_it_has_ended():
             pidfd_send_signal(process.fileno(), signal.SIGTERM)
     with pytest.raises(ProcessLookupError):
         pidfd_open(child.pid)
+
+
+def test_a_failed_call_raises_the_error_of_the_system_and_names_its_subject(tmp_path):
+    missing = tmp_path / "missing"
+    with pytest.raises(FileNotFoundError, match="No such file or directory: 'the folder'"):
+        checked(libc.rmdir(bytes(missing)), "the folder")

@@ -5,7 +5,6 @@ listening sockets from the old one; the old one ends with its last connection. T
 control socket take turns, so that no command reaches a process that is being replaced.
 """
 
-import ctypes
 import errno
 import fcntl
 import os
@@ -30,7 +29,7 @@ from swarmlet.host.listeners import listening_sockets, socket_owners
 from swarmlet.model.https.routes import PROXY_PORTS
 from swarmlet.net.detached.files import short_socket_path
 from swarmlet.runtime import durable, fallback, packages, protection
-from swarmlet.runtime.system_calls import pidfd_open
+from swarmlet.runtime.system_calls import pidfd_getfd, pidfd_open
 
 #: Timeouts in seconds for an answer to commands, and for loading a configuration.
 ANSWER_TIMEOUT: Final = 10.0
@@ -61,8 +60,6 @@ _MALLOC: Final = {"MALLOC_TRIM_THRESHOLD_": str(16 << 20)}
 
 _CONTROL_SOCKETS: Final = ("control-a.sock", "control-b.sock")
 _CONTROL_VARIABLE: Final = "SWARMLET_CONTROL"
-#: The number of this system call, on all architectures.
-_PIDFD_GETFD: Final = 438
 _PATH: Final = "/usr/local/sbin:/usr/sbin:/sbin"
 
 
@@ -327,14 +324,14 @@ async def wait_ended(pid: int) -> None:
 
 
 def _shut_down(pid: int, peers: Collection[tuple[str, int]]) -> None:
-    libc = ctypes.CDLL(None, use_errno=True)
     with suppress(ProcessLookupError, FileNotFoundError), FileIO(pidfd_open(pid)) as process:
         for entry in list(Path(f"/proc/{pid}/fd").iterdir()):
-            copy = libc.syscall(_PIDFD_GETFD, process.fileno(), int(entry.name), 0)
-            if copy < 0:
-                if (code := ctypes.get_errno()) == errno.EBADF:
-                    continue
-                raise OSError(code, os.strerror(code))
+            try:
+                copy = pidfd_getfd(process.fileno(), int(entry.name))
+            except OSError as error:
+                if error.errno == errno.EBADF:
+                    continue  # it was closed meanwhile
+                raise
             with ExitStack() as cleanup, suppress(OSError):  # no socket, or not connected
                 cleanup.callback(os.close, copy)
                 sock = socket.socket(fileno=copy)
