@@ -222,6 +222,11 @@ class TaskRequirements(msgspec.Struct, frozen=True):
             return FilterReason.MAX_REPLICAS
         return None if self.affinities is NO_AFFINITIES else self.failed_affinity_filter(load)
 
+    @property
+    def limits_replicas(self) -> bool:
+        """Whether a node takes only so many tasks of this service, whatever room it has."""
+        return bool(self.max_replicas) or self.service_id in self.affinities.forbidden
+
     def failed_affinity_filter(self, load: NodeInfo) -> FilterReason | None:
         """The affinity or anti-affinity filter that a node fails, if any."""
         if any(other not in load.services for other in self.affinities.required):

@@ -249,7 +249,7 @@ class _SchedulingPass:
 
     def _batches(self, group: list[Task], needs: TaskRequirements) -> list[list[Task]]:
         """The tasks to place together. With a limit for each node, each successor goes alone."""
-        if not needs.max_replicas:
+        if not needs.limits_replicas:
             return [group]
         replacing = {task.slot_key for _, task in self._discounted}
         successors = [[task] for task in group if task.slot_key in replacing]
@@ -264,7 +264,7 @@ class _SchedulingPass:
         # To affinities and preemption, the replaced tasks of other services are still there.
         if needs.affinities is not NO_AFFINITIES or self._may_preempt(needs):
             counted += [d for d in self._discounted if d[1].service_id != needs.service_id]
-        if needs.max_replicas:
+        if needs.limits_replicas:
             # A task leaves its place only to its own successor. Another would run beside it above
             # the limit, and cost a replica if either successor failed.
             slots = {task.slot_key for task in batch}

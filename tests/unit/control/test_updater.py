@@ -25,6 +25,7 @@ from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteNetwork
 
 from tests.fakes.placement import with_volume
+from tests.fakes.placement import policy
 from tests.fakes.world import World, a_config, a_file, a_network, a_node, a_secret, a_service
 
 OLD, NEW, BROKEN = "app:1", "app:2", "broken"
@@ -192,14 +193,17 @@ def test_start_first_stops_the_old_task_when_the_new_one_runs(world):
     assert world.task(old.id).desired is TaskState.SHUTDOWN
 
 
+@pytest.mark.parametrize(
+    "limit",
+    [{"placement": Placement(max_replicas=1)}, {"labels": policy(anti_affinity="name-web")}],
+)
 @pytest.mark.parametrize("parallelism", [0, 1, 2])
-def test_start_first_finds_room_beside_the_old_task(world, parallelism):
+def test_start_first_finds_room_beside_the_old_task(world, parallelism, limit):
     """Each node is at its limit of one replica, but the old task does not count against it."""
-    placement = Placement(max_replicas=1)
-    deployed(world, placement=placement)
+    deployed(world, **limit)
     before = {task.slot: task.node_id for task in world.wanted()}
     config = UpdateConfig(parallelism=parallelism, order="start-first")
-    world.update(a_service(image=NEW, placement=placement, update=config))
+    world.update(a_service(image=NEW, update=config, **limit))
     world.finish()
     assert images(world) == [NEW] * 3
     assert {task.slot: task.node_id for task in world.wanted()} == before
