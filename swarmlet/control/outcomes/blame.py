@@ -1,8 +1,8 @@
 """Names the one version of a stack against which the failure of an unproven service counts.
 
-That is the last change before the trouble began which is still in effect. Often it is the one that
-has brought the service. If it is a later one, its rollback shows whether that was right: crashes
-that go on then count against the change before it.
+That is the version which has brought the service, unless a later one has removed another service or
+changed one that it depends on, before the trouble began. The rollback of that later one shows
+whether it was the cause: crashes that go on then count against the change before it.
 """
 
 from collections.abc import Iterator
@@ -14,8 +14,10 @@ from swarmlet.control.outcomes import siblings
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
 from swarmlet.model.outcomes import VersionOutcome
+from swarmlet.model.sidecars import main_name
 from swarmlet.model.specs import ServiceSpec, decode_spec, is_same_program
 from swarmlet.runtime.clock import Instant
+from swarmlet.state.dependencies import with_all_needed
 from swarmlet.state.store import StoreView
 
 
@@ -76,10 +78,13 @@ def _culprit(
 
 
 def _suspects(view: StoreView, service: Service, own: int, until: float) -> Iterator[int]:
-    """The later versions up to a time that have changed another service, and still do."""
+    """The later versions up to a time that have taken something from a service, and still do."""
+    needed = set(with_all_needed(view, service))
     beside_own: dict[str, bytes] = {}
     for version, name, change in view.deployments.changes_beside(service, after=own):
         other = view.service_by_name(name)
+        if other is not None and needed.isdisjoint((name, main_name(other.spec))):
+            continue  # or a colleague's change would be undone, and the crashing version kept
         earlier = map(decode_spec, (beside_own.setdefault(name, change.before), change.before))
         if version.began_at <= until and all(_has_lost(other, spec) for spec in earlier):
             yield version.number

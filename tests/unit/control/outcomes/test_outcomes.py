@@ -5,6 +5,7 @@ from msgspec.structs import replace
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.control.outcomes.recorder import OutcomeRecorder
 from swarmlet.control.stacks.rollback_target import default_target
+from swarmlet.model.dependencies import DEPENDS_ON
 from swarmlet.model.objects import NodeState, TaskState
 from swarmlet.model.outcomes import OutcomeCause, OutcomeState
 from swarmlet.model.specs import HealthConfig, Placement, RestartPolicy, UpdateConfig
@@ -42,8 +43,13 @@ def web(image="app:1", **how):
     return member("web", image, **({"replicas": 1} | how))
 
 
+def client(image="app:1"):
+    """The service ``web`` with a ``depends_on``."""
+    return web(image, labels={DEPENDS_ON.name: "db:service_started,cache:service_started"})
+
+
 def db(image="db:1"):
-    return member("db", image, replicas=1)
+    return member("shop_db", image, replicas=1)
 
 
 def checked(service):
@@ -160,7 +166,7 @@ def test_a_version_is_not_blamed_for_an_exit_while_the_next_one_replaces_its_dat
         world.deploy(db(), web("app:0", restart=NOT_RESTARTED))
     world.deploy(db(), web(restart=NOT_RESTARTED))
     good = world.history[-1].number
-    ident = world.begin("db", "web")
+    ident = world.begin("shop_db", "web")
     world.write(db("slow"), ident)
     world.tick(3)
     crash(world)
@@ -187,8 +193,8 @@ def test_an_update_outlasts_the_crashes_that_a_later_change_of_its_database_caus
 
 @pytest.mark.parametrize("removes", [False, True])
 def test_a_version_is_not_blamed_if_the_next_one_breaks_its_database_for_good(world, removes):
-    world.deploy(db(), web())
-    world.send(*([] if removes else [db("db:2")]), web(), prune=("db",) if removes else ())
+    world.deploy(db(), client())
+    world.send(*([] if removes else [db("db:2")]), client(), prune=("shop_db",) if removes else ())
     keep_crashing(world, "web", seconds=150, after=1)
     assert stored(world).state is OutcomeState.FAILED
     assert world.states()[0] == "succeeded"
@@ -202,7 +208,7 @@ def test_a_version_is_not_blamed_for_crashes_while_the_node_of_its_database_is_d
         return Placement(constraints=(f"node.id == {node}",))
 
     world.nodes(a_node("n2"))
-    database = member("db", replicas=1, placement=on("n2"))
+    database = member("shop_db", replicas=1, placement=on("n2"))
     if is_update:
         world.deploy(database, web("app:0", placement=on("n1"), update=ROLLS_BACK))
     world.deploy(database, web(placement=on("n1"), update=ROLLS_BACK), atomic=True)
@@ -219,7 +225,7 @@ def test_an_update_that_pauses_because_its_database_stays_stopped_is_not_blamed(
     write_format(world, level)
     world.deploy(db(), web("app:0"))
     world.deploy(db(), web())
-    world.do(SetStopped(id="db", is_stopped=True))
+    world.do(SetStopped(id="shop_db", is_stopped=True))
     keep_crashing(world, "web", seconds=100, after=1)
     world.elect()
     assert not world.named("web").is_paused
@@ -252,8 +258,8 @@ def test_an_update_outlasts_the_start_of_a_database_that_its_deployment_replaces
 def test_a_service_that_crashes_too_or_serves_throughout_excuses_no_update(
     world, image, update, seconds
 ):
-    world.deploy(checked(member("db", replicas=1, update=update)), checked(web()))
-    world.send(checked(member("db", image, replicas=1, update=update)), checked(web("bad")))
+    world.deploy(checked(member("shop_db", replicas=1, update=update)), checked(web()))
+    world.send(checked(member("shop_db", image, replicas=1, update=update)), checked(web("bad")))
     world.tick(seconds)
     assert world.named("web").is_paused
 
@@ -272,18 +278,34 @@ def test_a_version_is_blamed_if_its_crashes_outlast_the_restart_of_another_servi
 
 
 def test_a_deployment_fails_if_the_version_that_it_excuses_keeps_crashing(world):
-    world.deploy(db(), web())
-    world.deploy(db(), web("app:2"))
-    world.deploy(db("db:2"), web("app:2"))
+    world.deploy(db(), client())
+    world.deploy(db(), client("app:2"))
+    world.deploy(db("db:2"), client("app:2"))
     keep_crashing(world, "web", seconds=150)
     assert world.states() == ["succeeded", "succeeded", "failed"]
+
+
+@pytest.mark.parametrize("atomic", [False, True])
+@pytest.mark.parametrize("is_update", [False, True])
+def test_a_change_of_an_unrelated_service_does_not_take_the_blame_for_a_bad_version(
+    world, is_update, atomic
+):
+    def api(version):
+        return member("shop_api", f"api:{version}", replicas=1)
+
+    world.deploy(api(1), *([client()] if is_update else []))
+    world.deploy(api(1), client("app:2"))
+    world.deploy(api(2), atomic=atomic)
+    keep_crashing(world, "web", seconds=150)
+    assert world.states() == ["succeeded", "failed", "succeeded"]
+    assert (world.images()["shop_api"], default_target(world.store, "shop")) == ("api:2", 1)
 
 
 @pytest.mark.parametrize("recovers", [False, True])
 def test_an_excused_version_is_blamed_if_it_crashes_on_without_the_later_change(world, recovers):
     world.deploy(db())
-    world.deploy(db(), web())
-    world.deploy(db("db:2"), web())
+    world.deploy(db(), client())
+    world.deploy(db("db:2"), client())
     keep_crashing(world, "web", seconds=150)
     world.write(db())
     keep_crashing(world, "web", seconds=20 if recovers else 150, after=1)
@@ -293,30 +315,30 @@ def test_an_excused_version_is_blamed_if_it_crashes_on_without_the_later_change(
 
 @pytest.mark.parametrize("pause", [0, 20])
 def test_a_crash_before_a_later_deployment_does_not_let_both_succeed(world, pause):
-    world.deploy(db(), web())
+    world.deploy(db(), client())
     world.tick(5)
     crash(world)
     world.tick(pause)
-    world.deploy(db("db:2"), web())
+    world.deploy(db("db:2"), client())
     keep_crashing(world, "web", seconds=150)
     assert world.states() == ["failed", "succeeded"]
 
 
 def test_crashes_at_its_start_do_not_blame_a_version_for_what_a_later_one_breaks(world):
-    world.send(db(), web())
+    world.send(db(), client())
     world.tick(2)
     crash(world)
     world.tick(20)
-    world.deploy(db("db:2"), web())
+    world.deploy(db("db:2"), client())
     keep_crashing(world, "web", seconds=150)
     assert world.states() == ["succeeded", "failed"]
 
 
 def test_only_the_last_change_before_the_crashes_is_blamed_until_it_is_undone(world):
-    cache = member("cache", replicas=1)
-    world.deploy(db(), cache, web())
-    world.deploy(db("db:2"), cache, web())
-    world.deploy(db("db:2"), member("cache", "app:2", replicas=1), web())
+    cache = member("shop_cache", replicas=1)
+    world.deploy(db(), cache, client())
+    world.deploy(db("db:2"), cache, client())
+    world.deploy(db("db:2"), member("shop_cache", "app:2", replicas=1), client())
     keep_crashing(world, "web", seconds=150)
     assert world.states() == ["succeeded", "succeeded", "failed"]
     world.write(cache)
@@ -325,22 +347,24 @@ def test_only_the_last_change_before_the_crashes_is_blamed_until_it_is_undone(wo
 
 
 def test_a_crash_at_its_start_does_not_pass_the_blame_for_a_later_crash_to_the_next_version(world):
-    world.send(db(), web())
+    world.send(db(), client())
     world.tick(2)
     crash(world)
     world.tick(20)
     crash(world)
     world.tick(6)
-    world.deploy(db("db:2"), web())
+    world.deploy(db("db:2"), client())
     keep_crashing(world, "web", seconds=150)
     assert world.states() == ["failed", "succeeded"]
 
 
 def test_the_clusters_rollback_resumes_the_update_that_the_undone_version_has_paused(world):
-    world.deploy(db(), web())
-    world.deploy(db(), web("app:2"))
-    world.deploy(db("db:2"), web("app:2"), atomic=True)
-    while world.images()["db"] == "db:2":
+    world.deploy(db(), client())
+    world.deploy(db(), client("app:2"))
+    world.deploy(db("db:2"), client("app:2"), atomic=True)
+    for _ in range(300):
+        if world.images()["shop_db"] != "db:2":
+            break
         for task in world.running("web"):
             world.report(task.id, TaskState.FAILED)
         world.tick()
@@ -360,9 +384,9 @@ def test_a_rollback_waits_for_a_service_whose_crashes_were_excused(world):
 
 
 def test_a_rollback_does_not_repeat_the_clusters_return_to_a_version_that_has_failed(world):
-    world.deploy(db(), web())
-    world.deploy(db(), web("app:2"))
-    world.deploy(db("db:2"), web("app:2"), atomic=True)
+    world.deploy(db(), client())
+    world.deploy(db(), client("app:2"))
+    world.deploy(db("db:2"), client("app:2"), atomic=True)
     for _ in range(2):
         keep_crashing(world, "web", seconds=200)
     assert (world.history[-1].returns_to, world.states()[1]) == (2, "failed")
@@ -380,8 +404,10 @@ def test_the_clusters_return_to_a_failed_version_does_not_make_that_one_to_roll_
 @pytest.mark.parametrize("removes", [False, True])
 def test_a_late_rollback_still_shows_that_the_earlier_version_is_to_blame(world, removes):
     world.deploy(db())
-    world.deploy(db(), web())
-    world.deploy(*([] if removes else [db("db:2")]), web(), prune=("db",) if removes else ())
+    world.deploy(db(), client())
+    world.deploy(
+        *([] if removes else [db("db:2")]), client(), prune=("shop_db",) if removes else ()
+    )
     keep_crashing(world, "web", seconds=620)
     world.start_rollback(2)
     keep_crashing(world, "web", seconds=150, after=3)
@@ -389,9 +415,9 @@ def test_a_late_rollback_still_shows_that_the_earlier_version_is_to_blame(world,
 
 
 def test_a_version_that_only_restarts_a_changed_service_is_not_blamed_in_place_of_the_change(world):
-    world.deploy(db(), web())
-    world.deploy(db("db:2"), web())
-    world.deploy(restarted(db("db:2")), web())
+    world.deploy(db(), client())
+    world.deploy(db("db:2"), client())
+    world.deploy(restarted(db("db:2")), client())
     keep_crashing(world, "web", seconds=150)
     assert world.states()[:2] == ["succeeded", "failed"]
 
