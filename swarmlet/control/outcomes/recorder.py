@@ -84,13 +84,15 @@ class OutcomeRecorder:
             if rest > _LARGE * _REST_FOR_TASK:
                 self._rests_until[service_id] = Instant(now + rest)
 
-            outcome = _by_now(view, service, outcome_of(view, service, health), now, steady_since)
+            judged = outcome_of(view, service, health)
+            outcome = _by_now(view, service, judged, now, steady_since)
             is_news = _is_news(view.outcomes.get(service_id), outcome)
             if is_news:
                 commands.append(PutOutcome(service_id=service_id, outcome=outcome))
             # What has changed between the steps of an examination may have been missed.
             may_be_outdated = was_begun and (is_news or not outcome.serves)
-            if outcome.incidents or outcome.state is OutcomeState.SERVING or may_be_outdated:
+            # An incident that has just ended counts too, or its failure would stay stored.
+            if judged.incidents or outcome.state is OutcomeState.SERVING or may_be_outdated:
                 wakeups[service_id] = Instant(now + LOOK_AGAIN)
         return replace(build_decision(commands, wakeups), deferred=frozenset(deferred))
 
