@@ -3,7 +3,7 @@
 from msgspec.structs import replace
 
 from swarmlet.model.objects import Service
-from swarmlet.model.outcomes import VersionOutcome
+from swarmlet.model.outcomes import OutcomeState, VersionOutcome
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import STALE, Outcome, PutOutcome
@@ -14,6 +14,17 @@ def is_known_to_serve(view: StoreView, service: Service) -> bool:
     """Whether the stored outcome says that a service's present version serves."""
     outcome = _stored(view, service)
     return outcome is not None and outcome.serves
+
+
+def is_known_to_be_well(view: StoreView, service: Service) -> bool:
+    """As :func:`is_known_to_serve`, and no replica is just between two crashes."""
+    outcome = _stored(view, service)
+    return outcome is not None and outcome.serves and not outcome.incidents
+
+
+def is_known_to_fail(view: StoreView, service: Service) -> bool:
+    outcome = _stored(view, service)
+    return outcome is not None and outcome.state is OutcomeState.FAILED
 
 
 def was_proven(view: StoreView, service: Service) -> bool:

@@ -34,8 +34,8 @@ from swarmlet.state.commands import (
     DeleteDeployments,
     SetDeploymentState,
 )
-from swarmlet.state.outcomes import was_proven
-from swarmlet.state.plans import running_plan
+from swarmlet.state.outcomes import is_known_to_be_well, was_proven
+from swarmlet.state.plans import open_plans, running_plan
 from swarmlet.state.stacks.deployments import (
     SAME_DEPLOYMENT,
     changed_since,
@@ -44,6 +44,7 @@ from swarmlet.state.stacks.deployments import (
     latest,
     stack_services,
 )
+from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: The interval at which an open deployment is checked.
@@ -116,6 +117,8 @@ class DeploymentSupervisor:
                 self._timers.pop(stack, None)
                 if history and history[-1].needs_rollback and not running_plan(view, stack):
                     commands.append(self._begin_automatic_rollback(view, stack, history))
+                elif last is not None and _has_come_up_after_all(view, stack, last):
+                    commands.append(_state_command(stack, last, DeploymentState.MONITORING))
                 continue
             timers = timers_of(self._timers, stack, last.id, now, steady_since)
             commands += _OpenVersion(view, stack, last, timers, now).decide()
@@ -277,14 +280,29 @@ class _OpenVersion:
         return [_fail_command(self._stack, self._version, failure)]
 
     def _set_state(self, state: DeploymentState, message: str = "") -> list[AnyCommand]:
-        last = self._version
-        if state is last.state:
+        if state is self._version.state:
             return []
-        return [
-            SetDeploymentState(
-                stack=self._stack, id=last.id, expect=last.version, state=state, message=message
-            )
-        ]
+        return [_state_command(self._stack, self._version, state, message)]
+
+
+def _has_come_up_after_all(view: StoreView, stack: str, version: Deployment) -> bool:
+    """Whether a failed version was written whole, and all its services now serve without crashes.
+
+    Otherwise one short timeout would make every later rollback skip a version that works.
+    """
+    if version.state is not DeploymentState.FAILED or version.atomic or version.is_rollback:
+        return False
+    if open_plans(view, stack) or standing_of(view, stack).wanted_in(version.number):
+        return False
+    names = {*version.services, *version.changes, version.failed_service}
+    services = [each for each in stack_services(view, stack) if each.spec.name in names]
+    if not all(is_known_to_be_well(view, service) for service in services):
+        return False
+    # A service that is scaled to zero has no crashes either.
+    culprit = view.service_by_name(version.failed_service)
+    if culprit and not (culprit.spec.is_job or view.active_tasks(culprit.id)):
+        return False
+    return not verdict.awaited_by(view, stack, version)
 
 
 def _late_failures(
@@ -315,6 +333,14 @@ def _late_failures(
         if (found := verdict.late_failure(view, service)) and found[0] in may_fail:
             number, failure = found
             yield _fail_command(stack, successes.pop(number), waiting.failure_by(failure))
+
+
+def _state_command(
+    stack: str, version: Deployment, state: DeploymentState, message: str = ""
+) -> SetDeploymentState:
+    return SetDeploymentState(
+        stack=stack, id=version.id, expect=version.version, state=state, message=message
+    )
 
 
 def _fail_command(stack: str, deployment: Deployment, failure: PlanFailure) -> SetDeploymentState:
