@@ -106,10 +106,14 @@ class PlanWatcher:
         return Outcome(self._statuses, unsettled, self._deployed)
 
     def _warn_of_crash_loops(self, last: PlanProgress) -> None:
-        """Name the services that the plan has left alone, and has found between two crashes."""
-        for status in self._statuses:
-            name = status.name
-            crashes = status.health.outcome.crashes if status.health.outcome else 0
+        """Name the services that the plan has left alone, and that keep crashing."""
+        asked_for = {status.name for status in self._statuses}
+        for service in self._deployed:
+            name = service.spec.name
+            # Who deploys one service must not take its success for that of the stack.
+            if name not in asked_for and self._turn.kind is not PlanKind.DEPLOYMENT:
+                continue
+            crashes = service.health.outcome.crashes if service.health.outcome else 0
             if crashes >= CRASH_LOOP and not (self.has_changed(name) or name in last.unsettled):
                 self._app.warn(
                     f"{name} crashed {crashes} times in a row, and has not run for a minute "

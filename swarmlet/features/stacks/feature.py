@@ -13,7 +13,7 @@ from swarmlet.api.handler import ApiCall, ApiResponse, fresh_view
 from swarmlet.api.routes import admission, failovers, service_history
 from swarmlet.api.routing import routes, typed_reply, typed_route
 from swarmlet.control.access.verdict import judge_stored
-from swarmlet.control.https.route_notes import earlier_passwords, write_warnings
+from swarmlet.control.https.route_notes import earlier_passwords
 from swarmlet.control.loosening import loosened_in
 from swarmlet.control.stacks import rollback
 from swarmlet.control.stacks.export import stack_export
@@ -21,6 +21,7 @@ from swarmlet.control.stacks.files import needed_files
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.control.stacks.rollback_plan import RunningRollback
 from swarmlet.control.stacks.rollback_target import default_target
+from swarmlet.control.stacks.rollback_warnings import warnings_of
 from swarmlet.control.stacks.supervisor import begin_rollback
 from swarmlet.control.stacks.verdict import (
     Readiness,
@@ -53,15 +54,11 @@ from swarmlet.model.api.stacks import (
 )
 from swarmlet.model.api_routes import Nothing
 from swarmlet.model.deployment_states import Action, DeploymentState
-from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
 from swarmlet.model.notices import texts_of
-from swarmlet.model.objects import Service
 from swarmlet.model.return_points import DataReturn
 from swarmlet.model.spec_diff import FieldDiff
 from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stacks import Deployment, ServiceChange
-from swarmlet.model.volumes.labels import has_local_data
-from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
@@ -75,7 +72,6 @@ from swarmlet.state.stacks.return_points import returning
 from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.stopping import held_for_job, is_stopped
 from swarmlet.state.store import StoreView
-from swarmlet.state.volumes import policy_of
 
 #: A stored failure message is cut to this length.
 _MESSAGE_CHARS: Final = 500
@@ -310,7 +306,7 @@ async def _roll_back(call: ApiCall, body: RollbackBody) -> RollbackPlan:
         denials += (denial.of(spec.name) for denial in policy.retention_denials(call, spec))
     obstacles = [*map(str, rollback.obstacles(view, stack, steps, now)), *map(str, denials)]
     dropped = _dropped_guards(view, steps)
-    warnings = [*_warnings(view, history, target, steps), *(guard.warning for guard in dropped)]
+    warnings = [*warnings_of(view, stack, target, steps), *(guard.warning for guard in dropped)]
     if not obstacles:  # admission would repeat the first of them in other words
         obstacles, notices = await _admit(call, steps)
         warnings += notices
@@ -429,42 +425,6 @@ def _dropped_guards(view: StoreView, steps: Sequence[Step]) -> tuple[DroppedGuar
         if step.service and step.restored:
             found += earlier_passwords(step.service.spec, step.restored)
     return tuple(DroppedGuard(each.subject, each.guard, each.text) for each in found)
-
-
-def _warnings(
-    view: StoreView, history: Sequence[Deployment], target: int, steps: Sequence[Step]
-) -> Iterator[str]:
-    for deployment in history:
-        if deployment.number == target and deployment.state is DeploymentState.FAILED:
-            yield f"version {target} had failed: {deployment.message}"
-    for step in steps:
-        if (spec := step.spec) is None:
-            continue
-        if step.action is Action.KEEP and "@" in spec.template.container.image:
-            yield from _image_warnings(view, spec)
-        elif step.restored:
-            yield from _image_warnings(view, spec)
-            if step.service is not None:
-                yield from texts_of(changed_volume_warnings(step.service.spec, spec))
-                yield from write_warnings(view, spec)
-            elif _may_leave_data(view, spec):
-                yield f"{step.name} has no volume policy: it may start on a node without its data"
-
-
-def _may_leave_data(view: StoreView, spec: ServiceSpec) -> bool:
-    has_policy = bool(policy_of(view, Service(id="", spec=spec)))
-    return has_local_data(spec.task_template, spec.labels) and not has_policy
-
-
-def _image_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
-    image = spec.task_template.container.image
-    name = spec.labels.get(IMAGE_LABEL, image)
-    if IMAGE_ID.fullmatch(image):
-        return
-    if "@" not in image:
-        yield f"{image} was deployed without a digest, so tasks get what this name means now"
-    elif (tagged := view.images.resolve(name)) and not image.endswith(tagged.digest):
-        yield f"the tag {name} still names a later image, which the next deployment would use"
 
 
 ROUTES: Final = routes(

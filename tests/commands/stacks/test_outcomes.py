@@ -376,3 +376,72 @@ def test_a_restart_that_has_failed_can_be_repeated(shop, line):
     shop.cluster.sleep(2)
     assert shop.service("web")["UpdateStatus"]["State"] == "paused"
     shop.run(line)
+
+
+# --- a failed version that comes up after all ---
+
+
+def web_with(image):
+    return {"services": {"web": {"image": image, "restart": "always", "healthcheck": CHECK}}}
+
+
+def test_a_version_that_serves_after_its_commands_timeout_is_one_to_roll_back_to(shop):
+    shop.deploy(web_with("app:1"))
+    shop.deploy(web_with("slow:1"), "--timeout=8s", status=9)
+    assert states(shop) == ["succeeded", "failed"]
+    shop.cluster.until(lambda: states(shop) == ["succeeded", "succeeded"], within=120)
+    shop.deploy(web_with("crashes:1"), status=9)
+    assert "back at version 2" in shop.run("stack rollback shop").err
+
+
+def test_a_crash_loop_fails_a_version_only_until_a_task_has_stayed_up(shop):
+    shop.engine.programs["app:1"] = "crashes"
+    shop.deploy(web_with("app:1"), status=9)
+    del shop.engine.programs["app:1"]
+    for container in shop.engine.containers.values():
+        container["Program"] = None
+    shop.cluster.sleep(50)
+    assert (shop.running(), states(shop)) == (["web"], ["failed"])
+    shop.cluster.until(lambda: states(shop) == ["succeeded"], within=120)
+
+
+@pytest.mark.parametrize("line", ["service scale shop_web=0", "stop shop_web"])
+def test_a_version_stays_failed_if_its_crashes_end_only_with_its_tasks(shop, line):
+    shop.deploy({"services": {"web": CRASHES}}, status=9)
+    shop.run(line)
+    shop.cluster.sleep(150)
+    assert states(shop) == ["failed"]
+
+
+def test_a_version_stays_failed_if_its_timeout_has_left_a_service_unwritten(shop):
+    def file(image, version):
+        needs = {"depends_on": {"web": {"condition": "service_healthy"}}}
+        worker = {"image": "app:1", "environment": [f"V={version}"]} | needs
+        return {"services": web_with(image)["services"] | {"worker": worker}}
+
+    shop.deploy(file("app:1", 1), "--as-compose")
+    shop.deploy(file("slow:1", 2), "--timeout=8s", status=9)
+    shop.cluster.sleep(150)
+    assert shop.container("worker")["Env"] == ["V=1"]
+    assert states(shop) == ["succeeded", "failed"]
+
+
+# --- a failed service beside the deployed one ---
+
+
+def test_a_deployment_and_a_rollback_of_one_service_name_another_that_keeps_crashing(shop):
+    def up(web, api, *names, status=0):
+        images = {"web": web, "api": api}
+        shop.write({"services": {n: CRASHES | {"image": image} for n, image in images.items()}})
+        return shop.run(" ".join((UP, "--wait", *names)), status)
+
+    up("app:1", "app:1")
+    up("crashes:1", "app:1", status=9)
+    shop.cluster.sleep(30)
+    for api in ("app:2", "app:3"):
+        assert "warning: shop_web crashed" in up("crashes:1", api, "api").err
+    warned = shop.run("compose -p shop rollback").err
+    assert "shop_web has failed, and this rollback does not change it" in warned
+    assert "to undo its version 2 too: swarmlet compose -p shop rollback --to 1" in warned
+    assert "has failed" not in shop.run("compose -p shop rollback --to 1").err
+    assert shop.running_images("web") == ["app:1"]

@@ -1,0 +1,70 @@
+"""Says what a rollback will not bring back, although its user may expect that."""
+
+from collections.abc import Iterator, Sequence
+
+from swarmlet.control.https.route_notes import write_warnings
+from swarmlet.control.stacks.rollback import Step
+from swarmlet.model.deployment_states import Action, DeploymentState
+from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
+from swarmlet.model.notices import texts_of
+from swarmlet.model.objects import Service
+from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.volumes.labels import has_local_data
+from swarmlet.model.volumes.mount_changes import changed_volume_warnings
+from swarmlet.state.outcomes import is_known_to_fail, was_proven
+from swarmlet.state.stacks.deployments import advised_command, stack_services
+from swarmlet.state.stacks.standing import standing_of
+from swarmlet.state.store import StoreView
+from swarmlet.state.volumes import policy_of
+
+
+def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step]) -> Iterator[str]:
+    """The warnings of a rollback to the version ``target`` by these steps."""
+    for deployment in view.deployments.get(stack, ()):
+        if deployment.number == target and deployment.state is DeploymentState.FAILED:
+            yield f"version {target} had failed: {deployment.message}"
+    for step in steps:
+        if (spec := step.spec) is None:
+            continue
+        if step.action is Action.KEEP and "@" in spec.template.container.image:
+            yield from _image_warnings(view, spec)
+        elif step.restored:
+            yield from _image_warnings(view, spec)
+            if step.service is not None:
+                yield from texts_of(changed_volume_warnings(step.service.spec, spec))
+                yield from write_warnings(view, spec)
+            elif _may_leave_data(view, spec):
+                yield f"{step.name} has no volume policy: it may start on a node without its data"
+    yield from _lasting_failures(view, stack, steps)
+
+
+def _lasting_failures(view: StoreView, stack: str, steps: Sequence[Step]) -> Iterator[str]:
+    """Name the failed services that a rollback neither changes nor waits for."""
+    reached = {step.name for step in steps}
+    for service in sorted(stack_services(view, stack), key=lambda each: each.spec.name):
+        name = service.spec.name
+        if name in reached or not is_known_to_fail(view, service):
+            continue
+        advice = f"swarmlet service why {name}"
+        own = view.deployments.of_service(service)
+        if own and not was_proven(view, service):
+            if earlier := standing_of(view, stack).proven_before(own.number):
+                command = advised_command(view, stack, f"rollback --to {earlier}")
+                advice = f"to undo its version {own.number} too: {command}"
+        yield f"{name} has failed, and this rollback does not change it; {advice}"
+
+
+def _may_leave_data(view: StoreView, spec: ServiceSpec) -> bool:
+    has_policy = bool(policy_of(view, Service(id="", spec=spec)))
+    return has_local_data(spec.task_template, spec.labels) and not has_policy
+
+
+def _image_warnings(view: StoreView, spec: ServiceSpec) -> Iterator[str]:
+    image = spec.task_template.container.image
+    name = spec.labels.get(IMAGE_LABEL, image)
+    if IMAGE_ID.fullmatch(image):
+        return
+    if "@" not in image:
+        yield f"{image} was deployed without a digest, so tasks get what this name means now"
+    elif (tagged := view.images.resolve(name)) and not image.endswith(tagged.digest):
+        yield f"the tag {name} still names a later image, which the next deployment would use"
