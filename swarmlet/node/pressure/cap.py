@@ -46,11 +46,13 @@ class TaskCap:
             if not parents:
                 obstacles.append(f"no cgroup counts the {supply} of containers")
             for parent, containers in sorted(parents.items()):
-                if self._is_shared(parent, supply):
+                around_daemon = self._gauges.shared_with_daemon(parent, supply)
+                # A limit there would also hold what the cap is to protect.
+                if parent.name in _SHARED_SLICES or parent in around_daemon:
                     outside[supply] += containers
                     continue
                 try:
-                    caps[supply] = await self._limit(parent, supply)
+                    caps[supply] = await self._limit(parent, supply, around_daemon)
                 except _NotCapped as exc:
                     obstacles.append(str(exc))
         return TaskCapFacts(
@@ -60,15 +62,10 @@ class TaskCap:
             outside=max(outside.values()),
         )
 
-    def _is_shared(self, group: Cgroup, supply: Supply) -> bool:
-        """Whether a limit there would also hold what the cap is to protect."""
-        return group.path.name in _SHARED_SLICES or self._gauges.holds_daemon(group, supply)
-
-    async def _limit(self, group: Cgroup, supply: Supply) -> int:
+    async def _limit(self, group: Cgroup, supply: Supply, around_daemon: list[Cgroup]) -> int:
         """Give a cgroup its cap, and return the limit that it then has. Raises _NotCapped."""
         # In an LXC container, the machine is only as large as a cgroup around it.
-        around = (above for above in group.ancestors if self._gauges.holds_daemon(above, supply))
-        limits = filter(None, (above.limit(supply) for above in around))
+        limits = filter(None, (above.limit(supply) for above in around_daemon))
         cap = cap_of(supply, min([self._gauges.machine_size(supply), *limits]))
         present = group.limit(supply)
         if present is not None and present <= cap:
@@ -91,12 +88,12 @@ class TaskCap:
 
 async def _write_limit(group: Cgroup, supply: Supply, cap: int) -> None:
     """Set a limit until the next boot. Raises OSError."""
-    if group.path.suffix != ".slice" or not systemd.is_running():
+    if not group.name.endswith(".slice") or not systemd.is_running():
         path = Path(group.file(group.limit_name(supply)))
         await trio.to_thread.run_sync(path.write_text, str(cap))  # the kernel drops caches first
         return
     # systemd would undo a write to the cgroup at its next reload.
-    command = ["systemctl", "set-property", "--runtime", "--", group.path.name]
+    command = ["systemctl", "set-property", "--runtime", "--", group.name]
     command.append(f"{_PROPERTIES[supply]}={cap}")
     with trio.move_on_after(_SYSTEMCTL_TIMEOUT):
         ended = await trio.run_process(command, capture_stderr=True, check=False)

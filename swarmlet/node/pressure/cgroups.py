@@ -1,6 +1,5 @@
 """Reads the cgroups of containers and those above them, in either version. All calls are quick."""
 
-from pathlib import PurePosixPath
 from typing import Final, NamedTuple
 
 from swarmlet.agent.core.counters import parse_field
@@ -10,19 +9,28 @@ CONTROLLERS: Final = {Supply.MEMORY: "memory", Supply.PROCESSES: "pids"}
 
 
 class Cgroup(NamedTuple):
-    """A cgroup: the mount of its hierarchy, its path there, and whether it is of version 2."""
+    """A cgroup: the mount of its hierarchy, its path there, and whether it is of version 2.
+
+    The path is a text, as the kernel lists it. Comparing Paths would cost more than all the reads.
+    """
 
     hierarchy: str
-    path: PurePosixPath
+    path: str
     unified: bool
 
     @property
+    def name(self) -> str:
+        return self.path.rpartition("/")[2]
+
+    @property
     def parent(self) -> "Cgroup":
-        return self._replace(path=self.path.parent)
+        """The root is its own parent."""
+        return Cgroup(self.hierarchy, self.path.rpartition("/")[0] or "/", self.unified)
 
     @property
     def ancestors(self) -> list["Cgroup"]:
-        return [self._replace(path=path) for path in self.path.parents]
+        parent = self.parent
+        return [] if parent == self else [parent, *parent.ancestors]
 
     def file(self, name: str) -> str:
         return f"{self.hierarchy}{self.path}/{name}"
@@ -73,6 +81,11 @@ class Cgroup(NamedTuple):
         else:
             limit = None
         return free_swap if limit is None else max(0, min(free_swap, limit - self.swap_in_use()))
+
+
+def is_within(path: str, outer: str) -> bool:
+    """Whether the path of a cgroup is ``outer``, or lies below it."""
+    return outer in {"/", path} or path.startswith(f"{outer}/")
 
 
 def read_kernel_file(path: str) -> str:

@@ -9,13 +9,13 @@ import signal
 from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 from swarmlet.agent.core.counters import cgroup_paths
 from swarmlet.agent.tasks.serving import is_in_container
 from swarmlet.engine.core.convert import Container
 from swarmlet.model.pressure import Supply
-from swarmlet.node.pressure.cgroups import CONTROLLERS, Cgroup, read_kernel_file
+from swarmlet.node.pressure.cgroups import CONTROLLERS, Cgroup, is_within, read_kernel_file
 from swarmlet.node.pressure.core.rule import SupplyLevel
 from swarmlet.runtime.system_calls import pidfd_open, pidfd_send_signal
 
@@ -46,7 +46,8 @@ class KernelGauges:
         new = self._of_containers.keys() - known.keys()
         for key in new:
             for supply, group in self._of_containers[key].items():
-                self._above[supply].update(group.ancestors)
+                if group.parent not in self._above[supply]:
+                    self._above[supply].update(group.ancestors)
         return bool(new)
 
     def parents(self, supply: Supply) -> Counter[Cgroup]:
@@ -54,14 +55,14 @@ class KernelGauges:
         all_groups = self._of_containers.values()
         return Counter(groups[supply].parent for groups in all_groups if supply in groups)
 
-    def holds_daemon(self, group: Cgroup, supply: Supply) -> bool:
-        """Whether this process is in a cgroup, or in one below it."""
+    def shared_with_daemon(self, group: Cgroup, supply: Supply) -> list[Cgroup]:
+        """Those of a cgroup and its ancestors that hold this process, also in one below them."""
         controller = "" if group.unified else CONTROLLERS[supply]
         for line in read_kernel_file(f"{self._proc}/self/cgroup").splitlines():
             _, controllers, path = line.split(":", 2)
             if controller in controllers.split(","):
-                return PurePosixPath(path).is_relative_to(group.path)
-        return False
+                return [each for each in (group, *group.ancestors) if is_within(path, each.path)]
+        return []
 
     def machine_size(self, supply: Supply) -> int:
         """The host's memory without swap, or the most processes that it can have."""
@@ -80,7 +81,7 @@ class KernelGauges:
         It is None too if the container is outside the cgroup ``place``, whose limit it cannot fill.
         """
         group = (self._cgroups_of(container) or {}).get(supply)
-        if group is None or not group.path.is_relative_to(place or "/"):
+        if group is None or not is_within(group.path, place or "/"):
             return None
         try:
             return group.in_use(supply) + (group.swap_in_use() if supply is Supply.MEMORY else 0)
@@ -124,10 +125,10 @@ class KernelGauges:
         groups = {}
         for supply, controller in CONTROLLERS.items():
             if controller in paths:
-                path = PurePosixPath(paths[controller])
+                path = paths[controller]
                 groups[supply] = Cgroup(f"{self._cgroups}/{controller}", path, unified=False)
             elif "" in paths:
-                groups[supply] = Cgroup(str(self._cgroups), PurePosixPath(paths[""]), unified=True)
+                groups[supply] = Cgroup(str(self._cgroups), paths[""], unified=True)
         return groups
 
     def _memory_figures(self, *keys: str) -> list[int]:
@@ -148,7 +149,7 @@ class KernelGauges:
                     swap_room = group.swap_room(free_swap)
                     free = max(0, limit - group.in_use(Supply.MEMORY)) + swap_room
                     size = limit + group.swap_in_use() + swap_room
-                    yield SupplyLevel(Supply.MEMORY, str(group.path), size, free)
+                    yield SupplyLevel(Supply.MEMORY, group.path, size, free)
 
     def _zfs_cache(self) -> int:
         """The cache that ZFS would give up. The kernel does not count it as available."""
@@ -168,4 +169,4 @@ class KernelGauges:
             if limit := group.limit(Supply.PROCESSES):
                 with suppress(OSError):
                     free = max(0, limit - group.in_use(Supply.PROCESSES))
-                    yield SupplyLevel(Supply.PROCESSES, str(group.path), limit, free)
+                    yield SupplyLevel(Supply.PROCESSES, group.path, limit, free)
