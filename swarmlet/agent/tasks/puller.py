@@ -105,6 +105,7 @@ class ImagePuller:
         sources = map(_repository, present.get("RepoDigests") or ())
         if present and _repository(image) not in sources:
             self._refreshed[task.service_id] = task.spec  # spares its other tasks this call
+            self._note_volumes(task, present)
             return False
         return bool(present)
 
@@ -116,7 +117,10 @@ class ImagePuller:
         spec, paths = self._declared.get(task.service_id, (None, frozenset()))
         if spec == task.spec:
             return paths
-        image = await self._inspect(name)
+        return self._note_volumes(task, await self._inspect(name))
+
+    def _note_volumes(self, task: Assignment, image: Json) -> frozenset[str]:
+        """Keep the ``VOLUME``s of an inspected image for the task's version, and return them."""
         paths = frozenset((image.get("Config") or {}).get("Volumes") or ())
         if image:
             self._declared[task.service_id] = task.spec, paths
