@@ -38,12 +38,20 @@ def json_array(items: Iterable[Json | None]) -> Fragments:
 
 
 def json_object(fields: Mapping[str, Json | Fragments]) -> Fragments:
-    """Encode a JSON object in fragments. A value that is an iterator is a nested document."""
-    yield b"{"
+    """Encode a JSON object in fragments. A value that is an iterator is a nested document.
+
+    Other values that follow each other share a fragment: each step costs more than a small value.
+    """
+    fragment = b"{"
     for number, (name, value) in enumerate(fields.items()):
-        yield (b"," if number else b"") + _encode(name) + b":"
-        yield from value if isinstance(value, Iterator) else (_encode(value),)
-    yield b"}"
+        fragment += (b"," if number else b"") + _encode(name) + b":"
+        if isinstance(value, Iterator):
+            yield fragment
+            yield from value
+            fragment = b""
+        else:
+            fragment += _encode(value)
+    yield fragment + b"}"
 
 
 def json_struct(value: msgspec.Struct, **nested: Fragments | None) -> Fragments:
