@@ -110,21 +110,30 @@ def typed_reply(
     return Route(declared.method, _pattern(declared.path), declared.permission, handler, declared)
 
 
+#: The first segment of a path or a pattern, if it has one, and the number of its segments.
+_PathShape = tuple[tuple[str, ...], int]
+
+
+def _shape(segments: tuple[str, ...]) -> _PathShape:
+    return segments[:1], len(segments)
+
+
 class Router:
     def __init__(self, table: Iterable[Route]) -> None:
-        self._by_first_segment = defaultdict[tuple[str, ...], list[Route]](list)
-        for route in table:
-            self._by_first_segment[route.pattern[:1]].append(route)
+        self._routes = tuple(table)
+        self._by_shape = defaultdict[_PathShape, list[Route]](list)
+        for route in self._routes:
+            self._by_shape[_shape(route.pattern)].append(route)
 
     def declarations(self) -> list[AnyRoute]:
-        own = self._by_first_segment.get(("swarmlet",), ())
+        own = (route for route in self._routes if route.pattern[:1] == ("swarmlet",))
         return [route.declared for route in own if route.declared]
 
     def find(self, method: str, segments: tuple[str, ...]) -> tuple[Route, dict[str, str]] | None:
         """Find a request's route and its path parameters. HEAD matches routes for GET."""
         if segments[:1] == ("distribution",) or segments[:1] + segments[-1:] == ("images", "push"):
             segments = (segments[0], "/".join(segments[1:-1]), segments[-1])  # names have slashes
-        for route in self._by_first_segment.get(segments[:1], ()):
+        for route in self._by_shape.get(_shape(segments), ()):
             if route.method == method or (method == "HEAD" and route.method == "GET"):
                 params = _match(route.pattern, segments)
                 if params is not None:
@@ -133,8 +142,6 @@ class Router:
 
 
 def _match(pattern: tuple[str, ...], segments: tuple[str, ...]) -> dict[str, str] | None:
-    if len(pattern) != len(segments):
-        return None
     params: dict[str, str] = {}
     for expected, segment in zip(pattern, segments, strict=True):
         if expected.startswith("{"):
