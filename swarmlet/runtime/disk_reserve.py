@@ -77,7 +77,7 @@ class DiskReserve:
         shutil.rmtree(self._directory, ignore_errors=True)
 
     def _pieces(self) -> list[Path]:
-        return sorted(self._directory.glob("*"))
+        return list(self._directory.glob("*"))
 
     def _missing(self) -> int:
         size = 0
@@ -108,7 +108,7 @@ class DiskReserve:
         """Delete some pieces; return whether there were any."""
         with self._lock:
             self.is_in_use = True
-            pieces = self._pieces()[-count:]
+            pieces = sorted(self._pieces())[-count:]
             for piece in pieces:
                 piece.unlink()
         return bool(pieces)

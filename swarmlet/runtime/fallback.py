@@ -89,6 +89,7 @@ def _create(path: Path, create: Callable[[Path], object]) -> Path:
 
 
 def _remove_copies(path: Path) -> None:
-    with suppress(OSError):
-        for copy in mirror(path.parent).glob(f"{path.name}@*"):
-            copy.unlink()
+    with suppress(OSError):  # the folder exists only after a failed write
+        for copy in mirror(path.parent).iterdir():
+            if copy.name.startswith(f"{path.name}@"):
+                copy.unlink()
