@@ -261,13 +261,19 @@ def _classify_link(body: bytes, indexes: InterfaceIndexes) -> KernelChange:
     index, flags = struct.unpack_from("=4xII", body)  # struct ifinfomsg
     if index in indexes.bridges and flags & _IFF_UP:
         return KernelChange.PORTS
-    attrs = dict(parse_attributes(body[16:]))
-    name = attrs.get(_IFLA_IFNAME, b"").rstrip(b"\0").decode(errors="replace")
-    master = int.from_bytes(attrs.get(_IFLA_MASTER, b""), sys.byteorder)
+    name = _link_attribute(body, _IFLA_IFNAME).rstrip(b"\0").decode(errors="replace")
     # The underlay counts because its MTU may have changed.
     if index == indexes.underlay or name in OUR_DEVICES or name.startswith(BRIDGE_PREFIX):
         return KernelChange.LINKS
+    if not indexes.bridges:
+        return KernelChange.NONE
+    master = int.from_bytes(_link_attribute(body, _IFLA_MASTER), sys.byteorder)
     return KernelChange.PORTS if master in indexes.bridges else KernelChange.NONE
+
+
+def _link_attribute(body: bytes, wanted: int) -> bytes:
+    """One attribute of a link; empty if it lacks that. The dozens after it are not parsed."""
+    return next((value for kind, value in parse_attributes(body[16:]) if kind == wanted), b"")
 
 
 # --- when to resync -----------------------------------------------------------------------------
