@@ -70,6 +70,18 @@ def _is_node_eligible(view: StoreView, task: Task) -> bool:
     return is_current or task.status.state > TaskState.ASSIGNED
 
 
+def concerns_reaper(view: StoreView, change: ChangeSet) -> bool:
+    """Whether a change may leave a task to delete. The steps of a slot's first task do not."""
+    if change.services or change.nodes or change.cluster:
+        return True
+    return not all(_fills_slot_alone(view, task) for task in change.tasks.values())
+
+
+def _fills_slot_alone(view: StoreView, task: Task) -> bool:
+    is_wanted = task.is_active and view.service(task.service_id) is not None
+    return is_wanted and list(view.tasks_in_slot(task.slot_key)) == [task]
+
+
 def dirty_slots(view: StoreView, change: ChangeSet) -> set[SlotKey]:
     """The slots whose old tasks the reaper must check; all if the history limit may be new."""
     keys = touched_slots(view, change)

@@ -400,7 +400,7 @@ def _core_loops(leader: LeaderContext) -> list[LoopSpec]:
             batch=NODES_PER_STEP,
             wakes_for=dirty.dirty_nodes,
         ),
-        LoopSpec("reaper", dirty.dirty_slots, reaper.decide, wakes_for=dirty.concerns_tasks),
+        LoopSpec("reaper", dirty.dirty_slots, reaper.decide, wakes_for=dirty.concerns_reaper),
         LoopSpec(
             "scheduler",
             placer.update,

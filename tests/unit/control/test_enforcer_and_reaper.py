@@ -259,6 +259,28 @@ def test_a_changed_cluster_setting_marks_every_slot_for_the_reaper(world):
     assert len(dirty.dirty_slots(world.store, change)) == 2
 
 
+def test_the_reaper_sleeps_through_the_steps_of_a_first_task_and_wakes_at_its_end(world):
+    world.service(a_service("more", replicas=1))
+    world.store.take_change()
+    world.ok(*world.orchestrate().commands)
+    world.ok(*world.schedule().commands)
+    (task,) = world.wanted("more")
+    world.report(task.id, TaskState.RUNNING)
+    assert not dirty.concerns_reaper(world.store, world.store.take_change())
+    world.report(task.id, TaskState.FAILED)
+    assert dirty.concerns_reaper(world.store, world.store.take_change())
+
+
+def test_the_reaper_wakes_for_a_new_task_in_a_slot_with_a_history(world):
+    ended = world.running()[0]
+    world.report(ended.id, TaskState.FAILED)
+    world.ok(*world.orchestrate().commands)
+    (successor,) = (task for task in world.wanted() if task.slot == ended.slot)
+    change = ChangeSet()
+    change.tasks[successor.id] = successor
+    assert dirty.concerns_reaper(world.store, change)
+
+
 def test_wakeup_timers_keep_the_deadlines_of_ids_that_a_decision_did_not_cover():
     timers = WakeupTimers()
     soon, late = START, Instant(START + 2 * SECOND)
