@@ -56,6 +56,7 @@ from swarmlet.runtime import log
 from swarmlet.runtime.clock import Instant, Rng, WallClock
 from swarmlet.runtime.wakeup import Wakeup
 from swarmlet.state import events
+from swarmlet.state.store import ChangeSet, StoreView
 
 # Limits for callers without a certificate: joining takes one small call.
 ANONYMOUS_TIMEOUT: Final = 30.0
@@ -481,16 +482,24 @@ class Manager:
         view = self.replica.view
         if view.cluster is None:
             return True  # a new member has no state yet, so the certificate must suffice
-        node = view.node(node_id)
-        if node is not None and roles.effective_role(node) is Role.MANAGER:
+        if _is_manager(view, node_id):
             return True
         # The leader may have been promoted while this manager was away.
         return self.member.leadership.leader in (None, node_id) and self._is_named_manager(node_id)
 
     async def _disconnect_former_managers(self) -> None:
         """Close the Raft connections of demoted and removed managers."""
-        with self.replica.watch() as watch:
+
+        def has_doubtful_peer(view: StoreView, _change: ChangeSet) -> bool:
+            return not all(_is_manager(view, node_id) for node_id in self._peers.node_ids)
+
+        with self.replica.watch(has_doubtful_peer) as watch:
             while True:
                 await watch.wait()
                 watch.take()
                 self._peers.retain(self._is_peer)
+
+
+def _is_manager(view: StoreView, node_id: str) -> bool:
+    node = view.node(node_id)
+    return node is not None and roles.effective_role(node) is Role.MANAGER

@@ -3,7 +3,7 @@
 import os
 import socket
 import ssl
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import Any, Final, TypeVar
 
@@ -244,6 +244,11 @@ class ConnectionRegistry:
                 self._scopes[node_id].discard(scope)
                 if not self._scopes[node_id]:
                     del self._scopes[node_id]
+
+    @property
+    def node_ids(self) -> Iterable[str]:
+        """The nodes that have a connection."""
+        return self._scopes.keys()
 
     def retain(self, may_stay: Callable[[str], bool]) -> None:
         """Close the connections of all nodes for which ``may_stay`` is false."""
