@@ -318,6 +318,16 @@ async def test_a_slow_inspect_of_one_task_delays_no_other(rig, fake):
         assert rig.states(assignment.task_id)[-1] is TaskState.RUNNING
 
 
+async def test_one_inspection_of_a_local_image_shows_its_age_and_its_volumes(rig, fake):
+    fake.image_details["busybox:lab"] = {"Config": {"Volumes": {"/data": {}}}}
+    assignment = task()
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.RUNNING)
+    (container,) = fake.containers.values()
+    assert "OomScoreAdj" not in container["HostConfig"]
+    assert fake.count("GET /images/busybox:lab/json") == 1
+
+
 async def test_one_pull_serves_all_tasks_of_an_image(rig, fake):
     fake.registry["web:2"] = ""
     tasks = [task(image="web:2") for _ in range(5)]
