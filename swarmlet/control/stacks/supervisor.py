@@ -35,7 +35,7 @@ from swarmlet.state.commands import (
     SetDeploymentState,
 )
 from swarmlet.state.outcomes import is_known_to_be_well, was_proven
-from swarmlet.state.plans import open_plans, running_plan
+from swarmlet.state.plans import find_plan, open_plans, running_plan
 from swarmlet.state.stacks.deployments import (
     SAME_DEPLOYMENT,
     changed_since,
@@ -292,7 +292,7 @@ def _has_come_up_after_all(view: StoreView, stack: str, version: Deployment) -> 
     """
     if version.state is not DeploymentState.FAILED or version.atomic or version.is_rollback:
         return False
-    if open_plans(view, stack) or standing_of(view, stack).wanted_in(version.number):
+    if open_plans(view, stack) or not _is_written_whole(view, stack, version):
         return False
     names = {*version.services, *version.changes, version.failed_service}
     services = [each for each in stack_services(view, stack) if each.spec.name in names]
@@ -303,6 +303,14 @@ def _has_come_up_after_all(view: StoreView, stack: str, version: Deployment) -> 
     if culprit and not (culprit.spec.is_job or view.active_tasks(culprit.id)):
         return False
     return not verdict.awaited_by(view, stack, version)
+
+
+def _is_written_whole(view: StoreView, stack: str, version: Deployment) -> bool:
+    # The standing knows what a deployment has left, and only its plan what a restart has.
+    plan = find_plan(view, stack, version.id)
+    if plan is not None and any(step.changes_service for step in plan.pending()):
+        return False
+    return standing_of(view, stack).wanted_in(version.number) is None
 
 
 def _late_failures(

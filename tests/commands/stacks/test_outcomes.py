@@ -426,6 +426,22 @@ def test_a_version_stays_failed_if_its_timeout_has_left_a_service_unwritten(shop
     assert states(shop) == ["succeeded", "failed"]
 
 
+def test_a_version_stays_failed_if_its_restart_has_not_sent_a_service_its_files(shop):
+    mounts = {"volumes": ["./site:/site:ro"], "restart": "always"}
+    needs = {"depends_on": {"web": {"condition": "service_healthy"}}}
+    web = {"image": "slow:1", "healthcheck": CHECK} | mounts
+    shop.write({"services": {"web": web, "worker": {"image": "app:1"} | mounts | needs}})
+    (shop.folder / "site").write_text("one")
+    shop.run(f"{UP} --wait")
+    (shop.folder / "site").write_text("two")
+    restart = shop.cluster.start("compose", "-p", "shop", "restart")
+    shop.cluster.sleep(10)
+    shop.run("work cancel shop")
+    assert shop.cluster.finish(restart).status == 9
+    shop.cluster.sleep(150)
+    assert (shop.running(), states(shop)) == (["web", "worker"], ["succeeded", "failed"])
+
+
 # --- a failed service beside the deployed one ---
 
 
