@@ -45,6 +45,15 @@ def state_of(shop, number):
     return shop.cluster.world.view.deployments["shop"][number - 1].state.value
 
 
+def verdict_on(shop, number):
+    """A version's state some minutes later, or "failed" if it has that state at any time."""
+    for _ in range(40):
+        if state_of(shop, number) == "failed":
+            break
+        shop.cluster.sleep(3)
+    return state_of(shop, number)
+
+
 def run_or_act(shop, step):
     if step == "lose n2":
         take_down(shop.cluster, "n2")
@@ -72,9 +81,8 @@ def test_a_version_outlasts_the_absence_of_its_database(shop, away, back, is_upd
     crash_web(shop, 90)
     run_or_act(shop, back)
     crash_web(shop, 30)
-    shop.cluster.sleep(100)
+    assert verdict_on(shop, 1 + is_update) == "succeeded"
     assert shop.running_images("web") == ["app:2"]
-    assert state_of(shop, 1 + is_update) == "succeeded"
 
 
 @pytest.mark.parametrize(
@@ -93,8 +101,7 @@ def test_a_version_is_not_blamed_while_a_database_is_away_that_has_yet_to_serve(
     assert state_of(shop, 1) == "converging"
     run_or_act(shop, back)
     crash_web(shop, seconds)
-    shop.cluster.sleep(150)
-    assert state_of(shop, 1) == state
+    assert verdict_on(shop, 1) == state
 
 
 @pytest.mark.parametrize("is_update", [False, True])
@@ -109,15 +116,14 @@ def test_a_version_is_blamed_only_if_it_still_crashes_long_after_its_database_ha
     shop.run(f"node update --availability drain {host}")
     shop.cluster.sleep(2)
     crash_web(shop, seconds)
-    shop.cluster.sleep(100)
-    assert state_of(shop, 1 + is_update) == state
+    assert verdict_on(shop, 1 + is_update) == state
 
 
 def test_the_rollback_that_cures_a_service_does_not_blame_it_for_its_earlier_crashes(cluster):
     shop = Shop(cluster)
     for web, db in (("app:1", "app:1"), ("app:2", "app:1"), ("app:2", "app:2")):
-        images = {"web": web, "db": db}
-        shop.write({"services": {n: {"image": i, "restart": "always"} for n, i in images.items()}})
+        client = {"image": web, "restart": "always", "depends_on": ["db"]}
+        shop.write({"services": {"web": client, "db": {"image": db, "restart": "always"}}})
         shop.run(UP)
     crash_web(shop, 120)
     shop.cluster.sleep(6)
