@@ -36,7 +36,7 @@ def unproven_recovery(
 
     def run_to_outlast(service: Service, incident: Incident) -> int:
         has_failed = failing_since is not None and incident.last.ended_at >= failing_since
-        if has_failed and trial.applies_to(service.spec):
+        if (has_failed or _is_retried(view, service, version)) and trial.applies_to(service.spec):
             return incident.longest_run
         # No deployment is blamed, so its longest run may be a good one that an outage has ended.
         is_looping = incident.streak >= CRASH_LOOP and not is_release
@@ -60,6 +60,14 @@ def unproven_recovery(
                 )
                 return waiting.of(service.spec.name)
     return None
+
+
+def _is_retried(view: StoreView, service: Service, version: Deployment | None) -> bool:
+    """Whether a version writes a spec again with which an earlier one has failed."""
+    if version is None or service.spec.name not in version.changes:
+        return False
+    own = view.deployments.of_service(service)
+    return own is not None and own.state is DeploymentState.FAILED
 
 
 def _failing_since(view: StoreView, stack: str) -> Instant | None:

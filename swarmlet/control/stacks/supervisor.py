@@ -13,6 +13,7 @@ from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_d
 from swarmlet.control.outcomes import siblings
 from swarmlet.control.stacks import rollback, verdict, waiting
 from swarmlet.control.stacks.last_steps import LastSteps
+from swarmlet.control.stacks.late_proof import is_proven_after_all
 from swarmlet.control.stacks.plan_timers import PlanTimers, timers_of
 from swarmlet.control.stacks.repetition import unproven_recovery
 from swarmlet.control.stacks.rollback import Step
@@ -34,8 +35,8 @@ from swarmlet.state.commands import (
     DeleteDeployments,
     SetDeploymentState,
 )
-from swarmlet.state.outcomes import is_known_to_be_well, was_proven
-from swarmlet.state.plans import find_plan, open_plans, running_plan
+from swarmlet.state.outcomes import was_proven
+from swarmlet.state.plans import running_plan
 from swarmlet.state.stacks.deployments import (
     SAME_DEPLOYMENT,
     changed_since,
@@ -44,7 +45,6 @@ from swarmlet.state.stacks.deployments import (
     latest,
     stack_services,
 )
-from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.store import ChangeSet, StoreView
 
 #: The interval at which an open deployment is checked.
@@ -117,8 +117,8 @@ class DeploymentSupervisor:
                 self._timers.pop(stack, None)
                 if history and history[-1].needs_rollback and not running_plan(view, stack):
                     commands.append(self._begin_automatic_rollback(view, stack, history))
-                elif last is not None and _has_come_up_after_all(view, stack, last):
-                    commands.append(_state_command(stack, last, DeploymentState.MONITORING))
+                elif last is not None and is_proven_after_all(view, stack, last, now, steady_since):
+                    commands.append(_state_command(stack, last, DeploymentState.SUCCEEDED))
                 continue
             timers = timers_of(self._timers, stack, last.id, now, steady_since)
             commands += _OpenVersion(view, stack, last, timers, now).decide()
@@ -283,34 +283,6 @@ class _OpenVersion:
         if state is self._version.state:
             return []
         return [_state_command(self._stack, self._version, state, message)]
-
-
-def _has_come_up_after_all(view: StoreView, stack: str, version: Deployment) -> bool:
-    """Whether a failed version was written whole, and all its services now serve without crashes.
-
-    Otherwise one short timeout would make every later rollback skip a version that works.
-    """
-    if version.state is not DeploymentState.FAILED or version.atomic or version.is_rollback:
-        return False
-    if open_plans(view, stack) or not _is_written_whole(view, stack, version):
-        return False
-    names = {*version.services, *version.changes, version.failed_service}
-    services = [each for each in stack_services(view, stack) if each.spec.name in names]
-    if not all(is_known_to_be_well(view, service) for service in services):
-        return False
-    # A service that is scaled to zero has no crashes either.
-    culprit = view.service_by_name(version.failed_service)
-    if culprit and not (culprit.spec.is_job or view.active_tasks(culprit.id)):
-        return False
-    return not verdict.awaited_by(view, stack, version)
-
-
-def _is_written_whole(view: StoreView, stack: str, version: Deployment) -> bool:
-    # The standing knows what a deployment has left, and only its plan what a restart has.
-    plan = find_plan(view, stack, version.id)
-    if plan is not None and any(step.changes_service for step in plan.pending()):
-        return False
-    return standing_of(view, stack).wanted_in(version.number) is None
 
 
 def _late_failures(

@@ -389,7 +389,7 @@ def test_a_version_that_serves_after_its_commands_timeout_is_one_to_roll_back_to
     shop.deploy(web_with("app:1"))
     shop.deploy(web_with("slow:1"), "--timeout=8s", status=9)
     assert states(shop) == ["succeeded", "failed"]
-    shop.cluster.until(lambda: states(shop) == ["succeeded", "succeeded"], within=120)
+    shop.cluster.until(lambda: states(shop) == ["succeeded", "succeeded"], within=150)
     shop.deploy(web_with("crashes:1"), status=9)
     assert "back at version 2" in shop.run("stack rollback shop").err
 
@@ -411,6 +411,33 @@ def test_a_version_stays_failed_if_its_crashes_end_only_with_its_tasks(shop, lin
     shop.run(line)
     shop.cluster.sleep(150)
     assert states(shop) == ["failed"]
+
+
+def test_a_cancelled_version_stays_failed_if_its_service_is_scaled_to_zero(shop):
+    shop.deploy(web_with("app:1"))
+    command = shop.start_deploying(web_with("deaf:1"))
+    shop.cluster.sleep(10)
+    shop.run("work cancel shop")
+    shop.cluster.finish(command)
+    shop.run("service scale shop_web=0")
+    shop.cluster.sleep(150)
+    assert states(shop) == ["succeeded", "failed"]
+
+
+@pytest.mark.parametrize(
+    "lines",
+    [("stop shop_web", "start shop_web"), ("service scale shop_web=0", "service scale shop_web=1")],
+)
+def test_a_version_that_has_crashed_does_not_succeed_by_a_short_run_after_a_pause(shop, lines):
+    crash_after(shop.cluster, "app:1", 25)
+    shop.deploy({"services": {"web": CRASHES | {"image": "app:1"}}})
+    shop.cluster.until(lambda: states(shop) == ["failed"], within=150)
+    pause, resumption = lines
+    shop.run(pause)
+    shop.cluster.sleep(70)
+    shop.run(resumption)
+    shop.cluster.sleep(10)
+    assert (shop.running(), states(shop)) == (["web"], ["failed"])
 
 
 def test_a_version_stays_failed_if_its_timeout_has_left_a_service_unwritten(shop):

@@ -10,6 +10,7 @@ from tests.commands.stacks.shop import DEPLOY, Shop, error_of
 
 GOOD = {"services": {"api": {"image": "app:2"}}}
 FILE = {"services": GOOD["services"] | {"web": {"image": "app:1", "restart": "always"}}}
+WITH_NEED = GOOD["services"] | {"web": FILE["services"]["web"] | {"depends_on": ["api"]}}
 UP = "compose -p shop up --wait"
 
 
@@ -130,8 +131,8 @@ def test_an_unchanged_up_does_not_wait_after_an_outage_that_has_ended(shop):
 @pytest.mark.parametrize("earlier", [{}, {"web": {"image": "app:4"}}])
 def test_a_rollback_tries_the_service_for_which_a_later_version_was_blamed(shop, earlier, recovers):
     shop.deploy({"services": GOOD["services"] | earlier})
-    shop.deploy(FILE)
-    shop.deploy({"services": FILE["services"] | {"api": {"image": "app:3"}}})
+    shop.deploy({"services": WITH_NEED})
+    shop.deploy({"services": WITH_NEED | {"api": {"image": "app:3"}}})
     with crashing(shop) as crashes:
         if recovers:
             crashes.cancel()
@@ -143,9 +144,19 @@ def test_a_rollback_tries_the_service_for_which_a_later_version_was_blamed(shop,
     assert (shop.running_images("api"), shop.running_images("web")) == (["app:2"], expected)
 
 
+def test_a_release_that_resumes_the_paused_update_of_a_crashing_service_waits_for_it(shop):
+    shop.deploy({"services": FILE["services"] | {"web": {"image": "app:4"}}})
+    shop.deploy(FILE)
+    with crashing(shop):
+        shop.cluster.sleep(40)
+        result = shop.deploy({"services": FILE["services"] | {"api": {"image": "app:3"}}}, status=9)
+        assert "shop_web" in error_of(result)
+        assert (last_state(shop), shop.running_images("api")) == ("failed", ["app:3"])
+
+
 def test_a_container_that_has_run_again_and_finished_excuses_no_crash_loop(shop):
     services = GOOD["services"] | {"init": {"image": "completes:1"}}
-    for more in ({}, FILE["services"], FILE["services"] | {"api": {"image": "app:3"}}):
+    for more in ({}, WITH_NEED, WITH_NEED | {"api": {"image": "app:3"}}):
         shop.write({"services": services | more})
         shop.run(UP)
     with crashing(shop):
