@@ -39,9 +39,23 @@ def may_have_lacked_one(view: StoreView, service: Service, started_at: Instant) 
         for task in view.active_tasks(other.id):
             if _was_on_its_way(view, other, task, started_at):
                 return True
-        if any(_was_at_work(other, task, started_at) for task in view.tasks_of_service(other.id)):
-            return True
+        for task in view.tasks_of_service(other.id):
+            if _was_at_work(other, task, started_at) or _awaits_restart(view, task, started_at):
+                return True
     return False
+
+
+def _awaits_restart(view: StoreView, task: Task, at: Instant) -> bool:
+    """Whether a task has just crashed for the first time, and has no successor yet.
+
+    Otherwise a judgement between those two writes would fail the services that wait for it.
+    """
+    if not restart.ended_by_itself(task) or task.ended_at + PATIENCE <= at:
+        return False
+    if any(other.is_active for other in view.tasks_in_slot(task.slot_key)):
+        return False
+    is_restarted = restart.should_restart(restart_policy(task.spec), task)
+    return is_restarted and not _follows_crashes(view, task)
 
 
 def _was_at_work(owner: Service, task: Task, at: Instant) -> bool:
@@ -73,7 +87,7 @@ def _was_on_its_way(view: StoreView, owner: Service, task: Task, at: Instant) ->
 
 
 def _follows_crashes(view: StoreView, task: Task) -> bool:
-    """Whether a task is a further attempt after more than one crash of its version."""
+    """Whether the last attempt in a task's slot has crashed, and was not the first to."""
     earlier = [other for other in view.tasks_in_slot(task.slot_key) if not other.is_active]
     crashed = [
         other

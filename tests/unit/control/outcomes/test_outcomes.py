@@ -110,6 +110,14 @@ def test_a_failed_version_that_stays_up_serves_again_and_its_incident_ends(world
     assert [incident.count for incident in stored(world).incidents] == [1]
 
 
+def test_a_crash_loop_is_still_excused_between_a_databases_crash_and_its_restart(world):
+    world.send(db("slow"), web("bad"))
+    world.tick(50)
+    world.report(world.wanted("shop_db")[0].id, TaskState.FAILED)
+    assert not world.wanted("shop_db")
+    assert outcome_of(world.store, world.named("web")).state is OutcomeState.PENDING
+
+
 def test_a_crash_every_few_minutes_is_one_incident_and_no_failure(world):
     world.deploy(web())
     for _ in range(6):
