@@ -19,13 +19,13 @@ from swarmlet.state.store import StoreView
 def is_proven_after_all(
     view: StoreView, stack: str, version: Deployment, now: Instant, steady_since: Instant
 ) -> bool:
-    """Whether a stack's newest version has failed, and yet all that it has changed works."""
+    """Whether a stack's newest version has failed, and yet all its services work."""
     if version.state is not DeploymentState.FAILED or version.atomic or version.is_rollback:
         return False
     if open_plans(view, stack) or not _is_written_whole(view, stack, version):
         return False
-    in_doubt = {*version.changes, version.failed_service}
-    services = (each for each in stack_services(view, stack) if each.spec.name in in_doubt)
+    names = {*version.services, *version.changes, version.failed_service}
+    services = (each for each in stack_services(view, stack) if each.spec.name in names)
     if not all(_has_stayed_up(view, service, now, steady_since) for service in services):
         return False
     return not verdict.awaited_by(view, stack, version)

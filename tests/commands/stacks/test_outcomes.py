@@ -413,15 +413,17 @@ def test_a_version_stays_failed_if_its_crashes_end_only_with_its_tasks(shop, lin
     assert states(shop) == ["failed"]
 
 
-def test_a_cancelled_version_stays_failed_if_its_service_is_scaled_to_zero(shop):
+@pytest.mark.parametrize("attempts", [1, 2])
+def test_a_cancelled_version_stays_failed_if_its_service_is_scaled_to_zero(shop, attempts):
     shop.deploy(web_with("app:1"))
-    command = shop.start_deploying(web_with("deaf:1"))
-    shop.cluster.sleep(10)
-    shop.run("work cancel shop")
-    shop.cluster.finish(command)
+    for _ in range(attempts):
+        command = shop.start_deploying(web_with("deaf:1"))
+        shop.cluster.sleep(10)
+        shop.run("work cancel shop")
+        shop.cluster.finish(command)
     shop.run("service scale shop_web=0")
     shop.cluster.sleep(150)
-    assert states(shop) == ["succeeded", "failed"]
+    assert states(shop) == ["succeeded", *["failed"] * attempts]
 
 
 @pytest.mark.parametrize(
