@@ -24,8 +24,7 @@ from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.commands import DeleteNetwork
 
-from tests.fakes.placement import with_volume
-from tests.fakes.placement import policy
+from tests.fakes.placement import policy, with_volume
 from tests.fakes.world import World, a_config, a_file, a_network, a_node, a_secret, a_service
 
 OLD, NEW, BROKEN = "app:1", "app:2", "broken"
