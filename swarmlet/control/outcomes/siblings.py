@@ -63,10 +63,11 @@ def _was_at_work(owner: Service, task: Task, at: Instant) -> bool:
 
     Otherwise its end would fail the services that have only been crashing for lack of it.
     """
-    return _has_done_its_work(owner, task) and task.ended_at + PATIENCE > at
+    return has_done_its_work(owner, task) and task.ended_at + PATIENCE > at
 
 
-def _has_done_its_work(owner: Service, task: Task) -> bool:
+def has_done_its_work(owner: Service, task: Task) -> bool:
+    """Whether a task has completed, and is not started again."""
     if task.status.state is not TaskState.COMPLETE:
         return False
     return owner.spec.is_job or not restart.should_restart(restart_policy(task.spec), task)
@@ -219,7 +220,7 @@ def _absences_of(view: StoreView, service: Service) -> Iterator[Absence]:
     elif began_at and not service.spec.is_job:
         # Each ``up`` runs a finished container again. It would be missed for ever afterwards.
         last = restart.newest_attempt(t for t in tasks if t.spec_version == service.spec_version)
-        if last is None or last.status.stopped_by_hand or not _has_done_its_work(service, last):
+        if last is None or last.status.stopped_by_hand or not has_done_its_work(service, last):
             yield Absence(began_at)
 
 

@@ -3,7 +3,7 @@
 Otherwise one short timeout would make every later rollback skip a version that works.
 """
 
-from swarmlet.control.outcomes import proof
+from swarmlet.control.outcomes import proof, siblings
 from swarmlet.control.stacks import verdict
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
@@ -26,7 +26,7 @@ def is_proven_after_all(
         return False
     names = {*version.services, *version.changes, version.failed_service}
     services = (each for each in stack_services(view, stack) if each.spec.name in names)
-    if not all(_has_stayed_up(view, service, now, steady_since) for service in services):
+    if not all(_has_worked(view, service, now, steady_since) for service in services):
         return False
     return not verdict.awaited_by(view, stack, version)
 
@@ -39,12 +39,12 @@ def _is_written_whole(view: StoreView, stack: str, version: Deployment) -> bool:
     return standing_of(view, stack).wanted_in(version.number) is None
 
 
-def _has_stayed_up(view: StoreView, service: Service, now: Instant, steady_since: Instant) -> bool:
-    """Whether a job has completed, or a task of a service has run for the whole watched time."""
+def _has_worked(view: StoreView, service: Service, now: Instant, steady_since: Instant) -> bool:
+    """Whether a task of a service has done its work, or has run for the whole watched time."""
     if not is_known_to_be_well(view, service):
         return False
-    if service.spec.is_job:
-        return True
     # A service without tasks does not crash either, and a stop ends the count of its crashes.
-    has_tasks = bool(view.active_tasks(service.id))
-    return has_tasks and proof.has_proven_itself(view, service, now, steady_since)
+    if view.active_tasks(service.id) and not service.spec.is_job:
+        return proof.has_proven_itself(view, service, now, steady_since)
+    own = (t for t in view.tasks_of_service(service.id) if t.spec_version == service.spec_version)
+    return any(siblings.has_done_its_work(service, task) for task in own)

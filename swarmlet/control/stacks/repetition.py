@@ -7,6 +7,7 @@ pass, and a rollback would take the crashing version for one that has worked.
 from collections.abc import Iterable
 
 from swarmlet.control.outcomes import incidents, trial
+from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.control.stacks.verdict import Readiness, Verdict, is_new_version
 from swarmlet.model.defaults import MONITOR
 from swarmlet.model.deployment_states import DeploymentState
@@ -63,11 +64,12 @@ def unproven_recovery(
 
 
 def _is_retried(view: StoreView, service: Service, version: Deployment | None) -> bool:
-    """Whether a version writes a spec again with which an earlier one has failed."""
+    """Whether a version writes an unproven spec again, with which an earlier one has failed."""
     if version is None or service.spec.name not in version.changes:
         return False
     own = view.deployments.of_service(service)
-    return own is not None and own.state is DeploymentState.FAILED
+    has_failed = own is not None and own.state is DeploymentState.FAILED
+    return has_failed and not outcome_of(view, service).was_proven
 
 
 def _failing_since(view: StoreView, stack: str) -> Instant | None:

@@ -442,6 +442,26 @@ def test_a_version_that_has_crashed_does_not_succeed_by_a_short_run_after_a_paus
     assert (shop.running(), states(shop)) == (["web"], ["failed"])
 
 
+@pytest.mark.parametrize(
+    "line", ["service scale -d shop_job=0", "service update -d --label-add {} shop_job"]
+)
+def test_a_version_stays_failed_if_its_failed_job_is_only_kept_from_running(shop, line):
+    job = {"image": "crashes:1", "deploy": {"mode": "replicated-job"}}
+    shop.deploy({"services": {"job": job}}, status=9)
+    shop.run(line.format("swarmlet.schedule=@daily"))
+    shop.cluster.sleep(100)
+    assert states(shop) == ["failed"]
+
+
+@pytest.mark.parametrize("mode", [{"restart": "no"}, {"deploy": {"mode": "replicated-job"}}])
+def test_a_finished_container_does_not_keep_a_slow_version_from_succeeding(shop, mode):
+    init = {"image": "completes:2"} | mode
+    shop.write({"services": web_with("slow:1")["services"] | {"init": init}})
+    shop.run(f"{UP} --wait --wait-timeout 8", 9)
+    assert states(shop) == ["failed"]
+    shop.cluster.until(lambda: states(shop) == ["succeeded"], within=150)
+
+
 def test_a_version_stays_failed_if_its_timeout_has_left_a_service_unwritten(shop):
     def file(image, version):
         needs = {"depends_on": {"web": {"condition": "service_healthy"}}}

@@ -154,6 +154,19 @@ def test_a_release_that_resumes_the_paused_update_of_a_crashing_service_waits_fo
         assert (last_state(shop), shop.running_images("api")) == ("failed", ["app:3"])
 
 
+def test_a_release_does_not_wait_for_a_proven_service_whose_version_failed_by_another(shop):
+    def deploy(api, replicas, *options, status=0):
+        web = FILE["services"]["web"] | {"deploy": {"replicas": replicas}}
+        shop.deploy({"services": {"web": web, "api": {"image": api}}}, *options, status=status)
+
+    deploy("crashes:1", 1, status=9)
+    deploy("app:2", 1)
+    shop.cluster.sleep(240)
+    shop.engine.end(shop.containers("web")[0]["Id"], 3)
+    shop.cluster.sleep(10)
+    deploy("app:3", 2, "--timeout=30s")
+
+
 def test_a_container_that_has_run_again_and_finished_excuses_no_crash_loop(shop):
     services = GOOD["services"] | {"init": {"image": "completes:1"}}
     for more in ({}, WITH_NEED, WITH_NEED | {"api": {"image": "app:3"}}):
