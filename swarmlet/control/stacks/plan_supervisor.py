@@ -9,7 +9,7 @@ from swarmlet.control.decision import ALWAYS_STEADY, Decision, DirtyKey, build_d
 from swarmlet.control.stacks import turns
 from swarmlet.control.stacks.conditions import running_migrations
 from swarmlet.control.stacks.plan_runner import PlanRunner
-from swarmlet.control.stacks.plan_timers import PlanTimers, timers_in_line, timers_of
+from swarmlet.control.stacks.plan_timers import PlanTimers, timers_of
 from swarmlet.control.stacks.pulls import PullResults
 from swarmlet.control.stacks.rollback_plan import RunningRollback, rollback_with_steps
 from swarmlet.model.defaults import restart_policy
@@ -88,7 +88,7 @@ class PlanSupervisor:
                 self._timers.pop(stack, None)
                 continue
             phase = f"{line[0].id} {line[0].state}"
-            timers = timers_in_line(self._timers, stack, phase, now, steady_since)
+            timers = timers_of(self._timers, stack, phase, now, steady_since, in_line=True)
             if line[0].state is PlanState.RUNNING:
                 runner = PlanRunner(view, stack, line[0], timers, now)
                 commands.append(runner.decide(self._new_id, self._pulled))

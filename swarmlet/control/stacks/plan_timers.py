@@ -34,24 +34,22 @@ class PlanTimers(Timers):
 
 
 def timers_of(
-    by_stack: dict[str, PlanTimers], stack: str, phase: str, now: Instant, steady_since: Instant
+    by_stack: dict[str, PlanTimers],
+    stack: str,
+    phase: str,
+    now: Instant,
+    steady_since: Instant,
+    *,
+    in_line: bool = False,
 ) -> PlanTimers:
-    """A stack's timers. They begin anew in another phase, and after a jump of the clock."""
-    timers = by_stack.get(stack)
-    if timers is None or timers.phase != phase or not steady_since <= timers.began <= now:
-        timers = by_stack[stack] = PlanTimers(phase, now)
-    return timers
+    """A stack's timers. They begin anew in another phase, and after a jump of the clock.
 
-
-def timers_in_line(
-    by_stack: dict[str, PlanTimers], stack: str, phase: str, now: Instant, steady_since: Instant
-) -> PlanTimers:
-    """As :func:`timers_of`, but a plan takes the obstacles over from the one before it.
-
-    Otherwise each repetition of a stuck deployment would make its correction wait as long again.
+    A plan ``in_line`` takes the obstacles over from the one before it. Otherwise each repetition of
+    a stuck deployment would make its correction wait as long again.
     """
-    before = by_stack.get(stack)
-    timers = timers_of(by_stack, stack, phase, now, steady_since)
-    if before is not None and steady_since <= before.began <= now:
-        timers.obstacles = before.obstacles
-    return timers
+    timers = by_stack.get(stack)
+    if timers is None or not steady_since <= timers.began <= now:
+        by_stack[stack] = PlanTimers(phase, now)
+    elif timers.phase != phase:
+        by_stack[stack] = PlanTimers(phase, now, timers.obstacles if in_line else Timers())
+    return by_stack[stack]

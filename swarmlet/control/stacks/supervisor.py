@@ -208,11 +208,10 @@ class _OpenVersion:
         has_settled = self._waiting.has_settled(awaited, self._monitor_period())
         if not awaited:
             return self._finish(has_settled=has_settled)
-        if self._is_disturbed():
-            # As when the next deployment follows, only a failure that is blamed on it counts now.
-            if version.state is DeploymentState.MONITORING:
-                return self._set_state(DeploymentState.SUCCEEDED)
-            awaited = self._without_excused(awaited)
+        # As when the next deployment follows, only a failure that is blamed on it counts now.
+        if version.state is DeploymentState.MONITORING and self._is_disturbed():
+            return self._set_state(DeploymentState.SUCCEEDED)
+        awaited = self._without_excused(awaited)
         # Its command has seen it come up, and has not waited for Docker's monitor period.
         if version.state is DeploymentState.MONITORING and all(v.is_monitored for v in awaited):
             return []
@@ -244,8 +243,14 @@ class _OpenVersion:
         return any(siblings.was_taken_away(self._view, s, version.written_at) for s in services)
 
     def _without_excused(self, awaited: Sequence[Verdict]) -> list[Verdict]:
-        """What is still waited for, if a service has only crashed for lack of another."""
+        """Leave out the services that have crashed only while another one was taken away.
+
+        Their crashes must not fail this version. If no others are awaited, they count as hindered,
+        so the version waits for them until its timeout.
+        """
         others = [each for each in awaited if not verdict.is_excused(self._view, each)]
+        if len(others) == len(awaited) or not self._is_disturbed():
+            return list(awaited)
         return others or [each._replace(progress=Readiness.HINDERED) for each in awaited]
 
     def _unproven_recovery(self) -> list[Verdict]:
