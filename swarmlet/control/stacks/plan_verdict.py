@@ -114,11 +114,33 @@ class PlanJudge:
         own = verdict.judge_service(self._view, service, change, health)
         if health.automatic and service.written > self._plan.began_index:
             return self._of_rollback(service, own)
+        if own.cause is OutcomeCause.UPDATE_PAUSED and self._only_starts(service):
+            return self._beside_pause(service, health, own)
         if own.progress is Readiness.FAILED:
             return own
         if own.is_monitored and self._plan.goal is Goal.STARTED and not self.is_atomic:
             own = Verdict(Readiness.RUNNING)  # as in Compose; a crash still fails the update
         return self._objection(service, health) or own
+
+    def _only_starts(self, service: Service) -> bool:
+        """Whether the plan asks a service to run, whichever version its tasks have."""
+        step = self.steps[service.spec.name]
+        is_deployed = self._plan.kind is PlanKind.DEPLOYMENT and not step.keeps_settings
+        return not (is_deployed or step.writes)
+
+    def _beside_pause(self, service: Service, health: ServiceHealth, paused: Verdict) -> Verdict:
+        """Judge the start of a service with a paused update by what has failed since.
+
+        Otherwise a crash from before the stop would fail the start, and keep the dependents down.
+        """
+        assert service.update_status is not None
+        first = self._view.task(service.update_status.failed_task)
+        failed = filter(None, (first, *(reason.task for reason in health.reasons)))
+        if any((task.ended_at or task.late_at) > self._plan.began_at for task in failed):
+            return paused
+        if health.counts.running < health.counts.wanted:
+            return Verdict(Readiness.STARTING, "not all of its tasks run")
+        return Verdict(Readiness.RUNNING)
 
     def _of_rollback(self, service: Service, own: Verdict) -> Verdict:
         if service.is_updating and not self.is_atomic:

@@ -174,7 +174,7 @@ def _report(step: StepRequest, service: ServiceUpdate | None) -> PlannedStep:
     if step.spec is None:
         return replace(report, effect=ServiceEffect.KEEP)
     effect = ServiceEffect.RERUN if service.runs_again else ServiceEffect.UPDATE
-    return replace(report, effect=effect, replaces_tasks=service.paused or service.gets_new_tasks)
+    return replace(report, effect=effect, replaces_tasks=service.resumes or service.gets_new_tasks)
 
 
 def _with_migrations(

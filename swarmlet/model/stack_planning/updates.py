@@ -79,7 +79,7 @@ class ServiceUpdate(NamedTuple):
             step = 1 if self.treatment is Treatment.REPLACE else restart_step(self.spec)
             template["ForceUpdate"] = template.get("ForceUpdate", 0) + step
         is_same = desired == comparable(self.existing.spec_json)
-        if is_same and not self.paused and not self.runs_again:
+        if is_same and not self.resumes and not self.runs_again:
             return None
         return desired
 
@@ -97,13 +97,15 @@ class ServiceUpdate(NamedTuple):
         return runs_again(self.spec) if self.reruns is None else self.reruns
 
     @property
-    def paused(self) -> bool:
-        """Whether an update or a job stopped half-way. Writing the same spec resumes it."""
+    def resumes(self) -> bool:
+        """Whether it resumes an update or a job that stopped half-way, by writing the same spec."""
         if self.existing is None:
             return False
         service = self.existing.details
         is_stopped_job = service.job_status is not None and service.job_status.stopped
-        return is_stopped_job or service.update_status.state in _PAUSED
+        # A mere start must not give the failed version to the replicas that the pause has spared.
+        is_paused = service.update_status.state in _PAUSED and not self.keeps_settings
+        return is_stopped_job or is_paused
 
     @property
     def needs_start(self) -> bool:
