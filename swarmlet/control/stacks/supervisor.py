@@ -156,7 +156,7 @@ class _OpenVersion:
         self._spared = changed_since(view, stack, version)
         self._last_write = view.deployments[stack][-1].version
         self._silent_for = timers.lasted(f"write {self._last_write}", now, holds=True)
-        self._services = [*filter(None, map(view.service_by_name, version.services))]
+        self._services = verdict.services_of(view, stack, version)
         holds_stack = (version.atomic or version.is_rollback) and self._plan is None
         terms = waiting.Terms(stack, self._services, version.timeout, version.atomic, holds_stack)
         self._waiting = waiting.ServiceWait(view, terms, timers, now)
@@ -315,9 +315,13 @@ def _late_failures(
         may_fail = successes.keys() if service.is_unproven else recent & successes.keys()
         if not may_fail or was_proven(view, service):
             continue
-        if (found := verdict.late_failure(view, service)) and found[0] in may_fail:
-            number, failure = found
-            yield _fail_command(stack, successes.pop(number), waiting.failure_by(failure))
+        if (found := verdict.late_failure(view, service)) is None:
+            continue
+        blamed, failure = found
+        for number in sorted(each for each in may_fail if each >= blamed):
+            # Else a later label or replica count would make the same tasks a version to return to.
+            if number == blamed or service.spec.name in successes[number].changes:
+                yield _fail_command(stack, successes.pop(number), waiting.failure_by(failure))
 
 
 def _state_command(

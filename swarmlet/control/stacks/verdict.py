@@ -89,8 +89,8 @@ def judge(view: StoreView, stack: str, deployment: Deployment) -> Verdict:
     return max(verdicts, key=lambda each: each.distance, default=Verdict(Readiness.RUNNING))
 
 
-def awaited_by(view: StoreView, stack: str, deployment: Deployment) -> list[Verdict]:
-    """The verdicts on those services of a version that do not run yet."""
+def services_of(view: StoreView, stack: str, deployment: Deployment) -> list[Service]:
+    """The services that must run for a version to succeed."""
     names = deployment.services
     if deployment.inferred:
         names = tuple(sorted(service.spec.name for service in stack_services(view, stack)))
@@ -98,11 +98,14 @@ def awaited_by(view: StoreView, stack: str, deployment: Deployment) -> list[Verd
         # A service that somebody has changed since would fail the rollback of the others.
         spared = changed_since(view, stack, deployment)
         names = tuple(name for name in names if name not in spared)
+    return list(filter(None, map(view.service_by_name, names)))
 
+
+def awaited_by(view: StoreView, stack: str, deployment: Deployment) -> list[Verdict]:
+    """The verdicts on those services of a version that do not run yet."""
     verdicts = (
-        judge_service(view, service, deployment.changes.get(name)).of(name)
-        for name in names
-        if (service := view.service_by_name(name))
+        judge_service(view, each, deployment.changes.get(each.spec.name)).of(each.spec.name)
+        for each in services_of(view, stack, deployment)
     )
     return [each for each in verdicts if each.progress is not Readiness.RUNNING]
 

@@ -232,3 +232,13 @@ def test_a_repeated_deployment_fails_across_an_outage_of_the_worker(
         shop.cluster.sleep(repeats_at)
         assert "non-zero exit (3)" in error_of(shop.deploy(file, status=9))
         assert last_state(shop) == "failed"
+
+
+def test_a_label_set_by_hand_does_not_make_a_crashing_version_one_to_roll_back_to(shop, crashes):
+    shop.cluster.sleep(70)
+    shop.cluster.until(lambda: not shop.containers("web"))
+    shop.cluster.until(lambda: shop.containers("web"))
+    shop.run("service update -d --label-add owner=ann shop_web")
+    shop.cluster.sleep(100)
+    versions = shop.cluster.world.view.deployments["shop"]
+    assert [each.state.value for each in versions] == ["succeeded", "failed", "failed"]
