@@ -123,8 +123,7 @@ def _fails_after_first_run(policy: EffectiveRestartPolicy, history: list[Task], 
 
 def _was_healthy(task: Task) -> bool:
     """Whether a task has passed a health check of its spec. Until then, it is not running."""
-    check = task.spec.container.healthcheck
-    return bool(task.running_at) and check is not None and check.test[:1] not in ((), ("NONE",))
+    return bool(task.running_at) and task.spec.container.has_health_check
 
 
 def earlier_run(tasks: Iterable[Task], latest: Task) -> Task | None:

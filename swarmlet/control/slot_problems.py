@@ -3,7 +3,7 @@
 import msgspec
 
 from swarmlet.control.failure_texts import without_docker_prefix
-from swarmlet.model.objects import Task
+from swarmlet.model.objects import Task, TaskState
 from swarmlet.model.service_health import SlotProblemCause
 
 
@@ -18,6 +18,8 @@ class SlotProblem(msgspec.Struct, frozen=True):
     def message(self) -> str:
         if self.cause is SlotProblemCause.RESTARTING:
             return "ended with exit code 0, and is started again"
+        if self.cause is SlotProblemCause.FAILED and self.task.status.state is TaskState.COMPLETE:
+            return "ended with exit code 0 before its health check had passed"
         if self.cause is SlotProblemCause.CHECK_FAILS:
             return self.task.status.failed_check
         return " ".join(self.task.status.reason.split()) or self.task.status.state.api_name

@@ -205,6 +205,11 @@ class ContainerSpec(Spec, frozen=True):
     oom_score_adj: int = 0
 
     @property
+    def has_health_check(self) -> bool:
+        """Whether the spec names a check itself. That of the image is known only to the nodes."""
+        return self.healthcheck is not None and self.healthcheck.test[:1] not in ((), ("NONE",))
+
+    @property
     def runtime(self) -> str:
         """The runtime's name, or "" for the default; even a malformed one from an older manager."""
         return self.labels.get(runtimes.RUNTIME.name, "")

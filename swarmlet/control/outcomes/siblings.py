@@ -111,9 +111,7 @@ def _time_to_settle(service: Service) -> int:
 
 def _has_check(service: Service) -> bool:
     container = service.spec.template.container
-    health = container.healthcheck
-    has_health_check = health is not None and health.test[:1] not in ((), ("NONE",))
-    return has_health_check or bool(readiness_check(container.labels))
+    return container.has_health_check or bool(readiness_check(container.labels))
 
 
 class Absence(NamedTuple):

@@ -510,3 +510,50 @@ def test_a_deployment_and_a_rollback_of_one_service_name_another_that_keeps_cras
     assert "to undo its version 2 too: swarmlet compose -p shop rollback --to 1" in warned
     assert "has failed" not in shop.run("compose -p shop rollback --to 1").err
     assert shop.running_images("web") == ["app:1"]
+
+
+@pytest.mark.parametrize("restart", ["no", "on-failure"])
+def test_a_server_that_ends_with_status_0_is_no_late_proof(shop, restart):
+    web = {"image": "app:1", "restart": restart, "ports": ["80:80"]}
+    shop.write({"services": {"web": web, "api": {"image": "slow:1", "healthcheck": CHECK}}})
+    shop.run(f"{UP} --wait --wait-timeout 8", 9)
+    shop.engine.end(shop.containers("web")[0]["Id"], 0)
+    shop.cluster.sleep(200)
+    assert (shop.running(), states(shop)) == (["api"], ["failed"])
+
+
+@pytest.mark.parametrize(
+    ("settings", "status", "state"),
+    [
+        ({"ports": ["80:80"], "healthcheck": CHECK}, 9, "failed"),
+        ({"ports": ["80:80"]}, 0, "succeeded"),
+        ({"expose": ["80"], "healthcheck": CHECK}, 0, "succeeded"),
+    ],
+    ids=["server", "one run with a port", "one run with the check of its application"],
+)
+def test_only_a_server_fails_by_status_0_before_it_was_healthy(shop, settings, status, state):
+    shop.write({"services": {"web": {"image": "deaf:1"} | settings}})
+    command = shop.cluster.start(*f"{UP} --wait".split())
+    shop.cluster.until(lambda: shop.containers("web"))
+    shop.engine.end(shop.containers("web")[0]["Id"], 0)
+    result = shop.cluster.finish(command)
+    assert (result.status, states(shop)) == (status, [state])
+    assert ("before its health check had passed" in result.err) == bool(status)
+
+
+@pytest.mark.parametrize("adjusted", [{"labels": {"owner": "ann"}}, {"replicas": 2}])
+def test_a_version_that_only_adjusts_an_unproven_service_fails_with_it(shop, adjusted):
+    def deploy(image, status=0, **settings):
+        shop.write({"services": {"web": {"image": image, "restart": "always"} | settings}})
+        shop.run(f"{UP} --wait", status)
+
+    deploy("app:1")
+    shop.cluster.sleep(70)
+    crash_after(shop.cluster, "app:2", 40)
+    deploy("app:2")
+    deploy("app:2", deploy=adjusted)
+    assert states(shop) == ["succeeded"] * 3
+    shop.cluster.sleep(200)
+    assert states(shop) == ["succeeded", "failed", "failed"]
+    deploy("unstartable:1", 9)
+    assert "back at version 1" in shop.run("stack rollback shop").err
