@@ -259,9 +259,8 @@ def _explain_slots(
     state_counts = Counter[str]()
     reasons = list[SlotProblem]()
     for tasks in slots:
-        state_counts[_slot_state(view, service, tasks)] += 1
-        problems = _slot_problems(view, service, tasks)
-        reasons += (_with_all_crashes(view, found) for found in problems)
+        state_counts[_slot_state(service, tasks)] += 1
+        reasons += (_with_all_crashes(view, found) for found in _slot_problems(service, tasks))
         yield None
     return state_counts, reasons
 
@@ -422,7 +421,7 @@ def _starting_task(tasks: Iterable[Task]) -> Task | None:
     return restart.newest_attempt(task for task in tasks if task.is_active and not task.serves)
 
 
-def _slot_state(view: StoreView, service: Service, tasks: Sequence[Task]) -> str:
+def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
     """The state of a slot in one word, such as "running" or "waiting"."""
     if any(task.serves for task in tasks):
         return "running"
@@ -433,28 +432,10 @@ def _slot_state(view: StoreView, service: Service, tasks: Sequence[Task]) -> str
         return "unready" if state is TaskState.RUNNING else state.api_name
     if last is None or not _is_finished(service, tasks):
         return "waiting"
-    return "complete" if _has_succeeded(view, service, last) else "failed"
+    return "complete" if last.status.state is TaskState.COMPLETE else "failed"
 
 
-def has_clients(view: StoreView, service: Service) -> bool:
-    """Whether a service is certainly a server, so that exit code 0 does not mean "done"."""
-    return bool(service.ports or view.routes.of(service.id))
-
-
-def _has_succeeded(view: StoreView, service: Service, last: Task) -> bool:
-    """Whether a slot's last task has completed. A server whose check never passed has failed.
-
-    Without a check, nothing tells it from a program that needs a port for one run, as certbot does.
-    """
-    if last.status.state is not TaskState.COMPLETE:
-        return False
-    was_never_healthy = last.spec.container.has_health_check and not last.running_at
-    return service.spec.is_job or not (was_never_healthy and has_clients(view, service))
-
-
-def _slot_problems(
-    view: StoreView, service: Service, tasks: Sequence[Task]
-) -> Iterator[SlotProblem]:
+def _slot_problems(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProblem]:
     """The reason why a slot's task, or its replacement, does not run."""
     is_job = service.spec.is_job
     starting = _starting_task(tasks)
@@ -483,7 +464,7 @@ def _slot_problems(
     last = restart.newest_attempt(tasks)
     if starting is None and last is not None and _is_finished(service, tasks):
         # No attempt will follow, so whoever waits for the service must learn that this is final.
-        has_succeeded = _has_succeeded(view, service, last)
+        has_succeeded = last.status.state is TaskState.COMPLETE
         cause = SlotProblemCause.ENDED if has_succeeded else SlotProblemCause.FAILED
         yield SlotProblem(cause, last, max(1, len(failures)))
         return

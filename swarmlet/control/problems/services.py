@@ -15,7 +15,6 @@ from swarmlet.control.health import (
     Steps,
     TaskCounts,
     evaluate_health,
-    has_clients,
     unmet_requirements,
 )
 from swarmlet.control.https.route_notes import inactive_notes, lacks_guards
@@ -258,13 +257,18 @@ def _is_fault(view: StoreView, service: Service, reason: SlotProblem, now: Insta
         has_run_long = may_be_server and restart.has_run_long(task)
         # A database exits with 0 when it is told to, and publishes no port.
         was_told = policy.after_first_run and task.status.stopped_by_hand
-        return has_used_up_restarts or has_run_long or was_told or has_clients(view, service)
+        return has_used_up_restarts or has_run_long or was_told or _has_clients(view, service)
 
     return not _awaits_volume(view, task)
 
 
+def _has_clients(view: StoreView, service: Service) -> bool:
+    """Whether a service is certainly a server, so that exit code 0 does not mean "done"."""
+    return bool(service.ports or view.routes.of(service.id))
+
+
 def _crash_states(view: StoreView, service: Service) -> set[TaskState]:
-    if has_clients(view, service):
+    if _has_clients(view, service):
         return {TaskState.FAILED, TaskState.COMPLETE}
     return {TaskState.FAILED}
 
@@ -447,7 +451,7 @@ def _no_node(view: StoreView, service: Service, health: ServiceHealth) -> Cluste
         return None
     nodes = {node.id: node for node in view.nodes() if suits_group(view, service, node)}
     absent = absent_nodes(view, nodes.__contains__)
-    if health.ended or len(absent) < len(nodes) or not (absent or has_clients(view, service)):
+    if health.ended or len(absent) < len(nodes) or not (absent or _has_clients(view, service)):
         return None
     names = name_some([node.display_name for node in nodes.values()])
     needs = "constraints and runtime" if service.spec.template.container.runtime else "constraints"

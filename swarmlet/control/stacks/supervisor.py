@@ -315,13 +315,9 @@ def _late_failures(
         may_fail = successes.keys() if service.is_unproven else recent & successes.keys()
         if not may_fail or was_proven(view, service):
             continue
-        if (found := verdict.late_failure(view, service)) is None:
-            continue
-        blamed, failure = found
-        for number in sorted(each for each in may_fail if each >= blamed):
-            # Else a later label or replica count would make the same tasks a version to return to.
-            if number == blamed or service.spec.name in successes[number].changes:
-                yield _fail_command(stack, successes.pop(number), waiting.failure_by(failure))
+        if (found := verdict.late_failure(view, service)) and found[0] in may_fail:
+            number, failure = found
+            yield _fail_command(stack, successes.pop(number), waiting.failure_by(failure))
 
 
 def _state_command(

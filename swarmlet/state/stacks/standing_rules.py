@@ -86,7 +86,7 @@ def service_written(
 def version_ended(standing: StackStanding, history: History, version: Deployment) -> StackStanding:
     """A version has got a state that is not open. One that has succeeded may still fail."""
     if version.state is DeploymentState.FAILED:
-        return _failed(standing, version)
+        return _failed(standing, history, version)
     standing = _without_undone(standing, version)
     wanted = standing.wanted_in(version.number)
     if version.state is DeploymentState.SUPERSEDED:
@@ -195,8 +195,11 @@ def _without_proofs(standing: StackStanding, numbers: Collection[int]) -> StackS
     return replace(standing, proven=tuple(proven), unjudged=unjudged)
 
 
-def _failed(standing: StackStanding, version: Deployment) -> StackStanding:
-    standing = _without_proofs(standing, {version.number})
+def _failed(standing: StackStanding, history: History, version: Deployment) -> StackStanding:
+    # Else a later label or replica count would make the same tasks a version to return to.
+    later = (each for each in history if each.number > version.number)
+    adjusting = {each.number for each in later if version.failed_service in each.changes}
+    standing = _without_proofs(standing, {version.number, *adjusting})
     if version.needs_rollback and standing.base == version.number:
         standing = replace(standing, base=standing.proven_before(version.number))
     programs = changed_programs(version)
