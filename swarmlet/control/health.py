@@ -432,7 +432,7 @@ def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
         return "unready" if state is TaskState.RUNNING else state.api_name
     if last is None or not _is_finished(service, tasks):
         return "waiting"
-    return "complete" if last.status.state is TaskState.COMPLETE else "failed"
+    return "complete" if restart.has_succeeded(service.spec, last) else "failed"
 
 
 def _slot_problems(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProblem]:
@@ -464,7 +464,7 @@ def _slot_problems(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProb
     last = restart.newest_attempt(tasks)
     if starting is None and last is not None and _is_finished(service, tasks):
         # No attempt will follow, so whoever waits for the service must learn that this is final.
-        has_succeeded = last.status.state is TaskState.COMPLETE
+        has_succeeded = restart.has_succeeded(service.spec, last)
         cause = SlotProblemCause.ENDED if has_succeeded else SlotProblemCause.FAILED
         yield SlotProblem(cause, last, max(1, len(failures)))
         return

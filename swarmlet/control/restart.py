@@ -18,6 +18,7 @@ from swarmlet.model.defaults import (
     restart_policy,
 )
 from swarmlet.model.objects import Task, TaskCause, TaskState
+from swarmlet.model.serving import has_clients
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime.clock import Instant
 
@@ -136,6 +137,17 @@ def has_had_process(task: Task) -> bool:
     container = task.status.container
     has_process = container is not None and (container.pid > 0 or container.exit_code is not None)
     return has_process or bool(task.running_at)
+
+
+def has_succeeded(spec: ServiceSpec, task: Task) -> bool:
+    """Whether a task has completed. A server whose health check has never passed has failed.
+
+    Without a check, nothing tells it from a program that needs a port for one run, as certbot does.
+    """
+    if task.status.state is not TaskState.COMPLETE:
+        return False
+    was_never_healthy = task.spec.container.has_health_check and not task.running_at
+    return spec.is_job or not (was_never_healthy and has_clients(spec))
 
 
 def has_run_long(task: Task) -> bool:

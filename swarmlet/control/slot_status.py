@@ -492,7 +492,7 @@ class SlotEvaluator:
         # The successor of a rejected task would be rejected while it waits.
         rejected = last is not None and restart.was_rejected(last)
         start = self.next_start(slot.key, from_end=rejected, version=version)
-        if start is None and last is not None and last.status.state is TaskState.COMPLETE:
+        if start is None and last is not None and restart.has_succeeded(self._service.spec, last):
             return  # its work is done
         restarts = start is not None and slot.rank < SlotRank.FREE
         if restarts and (not rejected or self._is_due(slot, start)):

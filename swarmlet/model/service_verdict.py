@@ -44,7 +44,8 @@ def _describe_failure(findings: Findings, update: UpdateStatus | None) -> str:
     if findings.cause is OutcomeCause.NOT_UPDATED:
         return NOT_UPDATED
     if findings.cause is OutcomeCause.NOT_RESTARTED:
-        return f"{findings.failed} of {findings.wanted} tasks failed and will not be started again"
+        wanted = max(findings.wanted, findings.failed)  # a global service wants no ended task
+        return f"{findings.failed} of {wanted} tasks failed and will not be started again"
     return ""
 
 

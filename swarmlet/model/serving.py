@@ -181,6 +181,11 @@ def rule_of(spec: ServiceSpec) -> ServingRule:
     )
 
 
+def has_clients(spec: ServiceSpec) -> bool:
+    """Whether a service is certainly a server: it publishes a port, or has a route."""
+    return bool(spec.ports or declared_routes(spec))
+
+
 def moved_targets(old: ServiceSpec | None, new: ServiceSpec) -> list[tuple[int, int]]:
     """The old and the new target of each published TCP port that an update sends elsewhere."""
     targets = {port.key: port.target_port for port in (old.ports if old else ())}

@@ -85,7 +85,7 @@ def _has_failed(service: Service, task: Task, monitor: int, now: Instant) -> boo
     if task.status.stopped_by_hand:
         return False
     policy = restart_policy(service.spec.task_template)
-    if task.status.state is TaskState.COMPLETE and not restart.should_restart(policy, task):
+    if restart.has_succeeded(service.spec, task) and not restart.should_restart(policy, task):
         # The restart policy allows this exit. Otherwise each update of a service that does its
         # work and ends would pause.
         return False

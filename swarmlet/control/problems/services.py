@@ -45,6 +45,7 @@ from swarmlet.model.problems import EVENT_SHOWN, ClusterProblem, ProblemKind, Se
 from swarmlet.model.quantities import format_age
 from swarmlet.model.schedules.runs import RunState, ScheduleStatus
 from swarmlet.model.service_health import CRASH_LOOP, RESTART_CAUSES, ServiceState, SlotProblemCause
+from swarmlet.model.serving import has_clients
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
 from swarmlet.model.stack_dialect import service_command
@@ -257,18 +258,13 @@ def _is_fault(view: StoreView, service: Service, reason: SlotProblem, now: Insta
         has_run_long = may_be_server and restart.has_run_long(task)
         # A database exits with 0 when it is told to, and publishes no port.
         was_told = policy.after_first_run and task.status.stopped_by_hand
-        return has_used_up_restarts or has_run_long or was_told or _has_clients(view, service)
+        return has_used_up_restarts or has_run_long or was_told or has_clients(service.spec)
 
     return not _awaits_volume(view, task)
 
 
-def _has_clients(view: StoreView, service: Service) -> bool:
-    """Whether a service is certainly a server, so that exit code 0 does not mean "done"."""
-    return bool(service.ports or view.routes.of(service.id))
-
-
-def _crash_states(view: StoreView, service: Service) -> set[TaskState]:
-    if _has_clients(view, service):
+def _crash_states(service: Service) -> set[TaskState]:
+    if has_clients(service.spec):
         return {TaskState.FAILED, TaskState.COMPLETE}
     return {TaskState.FAILED}
 
@@ -332,7 +328,7 @@ def _missed_since(view: StoreView, task: Task) -> Instant:
 
 def _unserved_since(view: StoreView, service: Service, key: SlotKey, latest: Instant) -> Instant:
     """When a slot last served, or ``latest`` if that is earlier. New attempts do not change it."""
-    crashes = _crash_states(view, service)
+    crashes = _crash_states(service)
     tasks = [task for task in view.tasks_in_slot(key) if task.desired < TaskState.REMOVE]
 
     # For each task that has served: when it ended, by the time of its creation.
@@ -451,7 +447,7 @@ def _no_node(view: StoreView, service: Service, health: ServiceHealth) -> Cluste
         return None
     nodes = {node.id: node for node in view.nodes() if suits_group(view, service, node)}
     absent = absent_nodes(view, nodes.__contains__)
-    if health.ended or len(absent) < len(nodes) or not (absent or _has_clients(view, service)):
+    if health.ended or len(absent) < len(nodes) or not (absent or has_clients(service.spec)):
         return None
     names = name_some([node.display_name for node in nodes.values()])
     needs = "constraints and runtime" if service.spec.template.container.runtime else "constraints"

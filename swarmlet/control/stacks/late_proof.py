@@ -3,11 +3,11 @@
 Otherwise one short timeout would make every later rollback skip a version that works.
 """
 
-from swarmlet.control.health import has_clients
 from swarmlet.control.outcomes import proof, siblings
 from swarmlet.control.stacks import verdict
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
+from swarmlet.model.serving import has_clients
 from swarmlet.model.stacks import Deployment
 from swarmlet.runtime.clock import Instant
 from swarmlet.state.outcomes import is_known_to_be_well
@@ -47,7 +47,7 @@ def _has_worked(view: StoreView, service: Service, now: Instant, steady_since: I
     # A service without tasks does not crash either, and a stop ends the count of its crashes.
     if view.active_tasks(service.id) and not service.spec.is_job:
         return proof.has_proven_itself(view, service, now, steady_since)
-    if has_clients(view, service) and not service.spec.is_job:
+    if has_clients(service.spec) and not service.spec.is_job:
         return False  # a server that has ended is down, whatever its exit code
     own = (t for t in view.tasks_of_service(service.id) if t.spec_version == service.spec_version)
     return any(siblings.has_done_its_work(service, task) for task in own)

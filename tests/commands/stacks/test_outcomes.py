@@ -541,19 +541,45 @@ def test_only_a_server_fails_by_status_0_before_it_was_healthy(shop, settings, s
     assert ("before its health check had passed" in result.err) == bool(status)
 
 
-@pytest.mark.parametrize("adjusted", [{"labels": {"owner": "ann"}}, {"replicas": 2}])
-def test_a_version_that_only_adjusts_an_unproven_service_fails_with_it(shop, adjusted):
+@pytest.mark.parametrize("adjusted", [{"labels": {"owner": "ann"}}, {"replicas": 3}])
+def test_a_rollback_skips_a_version_that_has_only_adjusted_a_failing_service(shop, adjusted):
     def deploy(image, status=0, **settings):
-        shop.write({"services": {"web": {"image": image, "restart": "always"} | settings}})
+        web = {"image": image, "restart": "always", "deploy": {"replicas": 2} | settings}
+        shop.write({"services": {"web": web}})
         shop.run(f"{UP} --wait", status)
 
     deploy("app:1")
     shop.cluster.sleep(70)
     crash_after(shop.cluster, "app:2", 40)
     deploy("app:2")
-    deploy("app:2", deploy=adjusted)
+    deploy("app:2", **adjusted)
     assert states(shop) == ["succeeded"] * 3
     shop.cluster.sleep(200)
-    assert states(shop) == ["succeeded", "failed", "failed"]
     deploy("unstartable:1", 9)
     assert "back at version 1" in shop.run("stack rollback shop").err
+
+
+def test_an_update_pauses_at_the_first_server_that_ends_before_it_was_healthy(shop):
+    def write(image):
+        web = {"image": image, "restart": "on-failure", "ports": ["80:80"], "healthcheck": CHECK}
+        shop.write({"services": {"web": web | {"deploy": {"replicas": 3}}}})
+
+    def new_containers():
+        return [each for each in shop.containers("web") if each["Image"] == "deaf:1"]
+
+    write("app:1")
+    shop.run(f"{UP} --wait")
+    write("deaf:1")
+    command = shop.cluster.start(*f"{UP} --wait".split())
+    shop.cluster.until(new_containers)
+    shop.engine.end(new_containers()[0]["Id"], 0)
+    assert shop.cluster.finish(command).status == 9
+    shop.cluster.sleep(60)
+    assert shop.service("web")["UpdateStatus"]["State"] == "paused"
+    assert shop.running_images("web").count("app:1") >= 2
+
+
+def test_the_failed_task_of_a_global_service_is_counted_as_one_that_it_wanted(cluster):
+    options = "--no-resolve-image --mode global --restart-condition none --name web crashes:1"
+    result = cluster.run("service", "create", *options.split())
+    assert "1 of 1 tasks failed" in result.err
