@@ -206,7 +206,7 @@ class ContainerSpec(Spec, frozen=True):
 
     @property
     def has_health_check(self) -> bool:
-        """Whether the spec names a check itself. That of the image is known only to the nodes."""
+        """Whether the spec has a health check. One that comes from the image does not count."""
         return self.healthcheck is not None and self.healthcheck.test[:1] not in ((), ("NONE",))
 
     @property

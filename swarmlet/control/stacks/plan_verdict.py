@@ -123,7 +123,7 @@ class PlanJudge:
         return self._objection(service, health) or own
 
     def _only_starts(self, service: Service) -> bool:
-        """Whether the plan asks a service to run, whichever version its tasks have."""
+        """Whether the plan only makes sure that a service runs, and does not update it."""
         step = self.steps[service.spec.name]
         is_deployed = self._plan.kind is PlanKind.DEPLOYMENT and not step.keeps_settings
         return not (is_deployed or step.writes)

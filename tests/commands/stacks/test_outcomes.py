@@ -542,7 +542,7 @@ def test_only_a_server_fails_by_status_0_before_it_was_healthy(shop, settings, s
 
 
 @pytest.mark.parametrize("adjusted", [{"labels": {"owner": "ann"}}, {"replicas": 3}])
-def test_a_rollback_skips_a_version_that_has_only_adjusted_a_failing_service(shop, adjusted):
+def test_a_rollback_skips_a_version_that_only_labelled_or_scaled_a_crashing_image(shop, adjusted):
     def deploy(image, status=0, **settings):
         web = {"image": image, "restart": "always", "deploy": {"replicas": 2} | settings}
         shop.write({"services": {"web": web}})
@@ -579,7 +579,7 @@ def test_an_update_pauses_at_the_first_server_that_ends_before_it_was_healthy(sh
     assert shop.running_images("web").count("app:1") >= 2
 
 
-def test_the_failed_task_of_a_global_service_is_counted_as_one_that_it_wanted(cluster):
+def test_the_error_of_a_global_service_counts_its_failed_task_in_the_total(cluster):
     options = "--no-resolve-image --mode global --restart-condition none --name web crashes:1"
     result = cluster.run("service", "create", *options.split())
     assert "1 of 1 tasks failed" in result.err

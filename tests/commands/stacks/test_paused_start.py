@@ -27,7 +27,7 @@ def update_state(shop):
 
 
 @pytest.mark.parametrize("line", ["compose -p shop start", "start shop", "start shop_web"])
-def test_the_replicas_that_a_pause_has_spared_start_with_their_old_version(shop, line):
+def test_replicas_that_a_paused_update_did_not_replace_start_with_the_old_image(shop, line):
     pause(shop, deploy=START_FIRST)
     shop.run("compose -p shop stop")
     result = shop.run(line)
@@ -38,7 +38,7 @@ def test_the_replicas_that_a_pause_has_spared_start_with_their_old_version(shop,
 
 
 @pytest.mark.parametrize("line", ["start", "up -d --no-recreate"])
-def test_a_command_that_keeps_the_settings_leaves_the_update_paused(shop, line):
+def test_start_and_no_recreate_leave_a_paused_update_paused(shop, line):
     pause(shop, deploy=START_FIRST)
     containers = shop.containers("web")
     shop.run(f"compose -p shop {line}")
