@@ -446,6 +446,9 @@ class TaskExecutor:
             await self._drain_connections(handle, served)
             if stops_last and await self._is_needed_by_main(handle):
                 return
+        if handle.task.desired is TaskState.SHUTDOWN:
+            # Else the next daemon would take the exit for a crash, or for a job's success.
+            await self._persister.wait_persisted(handle)
         with self._pauser.stopping(handle.container_ref) if self._pauser else nullcontext():
             if hooks_of(handle.task.spec, PRE_STOP):
                 await self._run_pre_stop(handle)

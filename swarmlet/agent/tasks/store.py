@@ -415,7 +415,7 @@ PERSIST_TIMEOUT: Final = Seconds(2.0)
 
 
 class _PersistedState(NamedTuple):
-    """The fields of a task that must be on disk before its container starts or is interrupted."""
+    """The fields of a task that must be on disk before its container starts or stops."""
 
     desired: TaskState
     seen_in: str

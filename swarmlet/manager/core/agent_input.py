@@ -122,11 +122,21 @@ def report_commands(view: StoreView, node_id: str, report: StatusReport) -> list
         TaskReport(id_, _truncate_status(_with_own_container(view, id_, status)))
         for id_, status in report.statuses
         if (task := view.task(id_)) is not None and task.node_id == node_id
+        if not _changes_end(task.status, status)
     ]
     return [
         ReportTasks(node_id=node_id, reports=tuple(reports[start : start + MAX_REPORTED]))
         for start in range(0, len(reports), MAX_REPORTED)
     ]
+
+
+def _changes_end(stored: TaskStatus, reported: TaskStatus) -> bool:
+    """Whether a report would give an ended task another end.
+
+    A node that could not save a status reads the end from the container again after a restart. It
+    would call a task failed that it has stopped itself, and so pause a good update.
+    """
+    return stored.state.ended and reported.state is not stored.state
 
 
 def _with_own_container(view: StoreView, task_id: str, status: TaskStatus) -> TaskStatus:

@@ -391,6 +391,24 @@ async def test_agents_receive_the_address_of_a_new_manager(rig, autojump_clock):
         assert [peer.addr for peer in settings.managers] == ["10.0.0.1:2377", "10.0.0.2:2377"]
 
 
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (TaskState.SHUTDOWN, TaskState.FAILED),
+        (TaskState.COMPLETE, TaskState.FAILED),
+        (TaskState.COMPLETE, TaskState.SHUTDOWN),
+    ],
+)
+async def test_a_task_keeps_the_end_that_was_reported_first(first, second, rig, autojump_clock):
+    await rig.task("t1", "w1")
+    async with rig.welcomed() as agent:
+        for seq, state in enumerate((first, second), start=1):
+            status = TaskStatus(state=state, at=NOW)
+            await agent.send(StatusReport(seq=seq, statuses=(("t1", status),)))
+            await agent.acknowledged(seq)
+        assert rig.status_of("t1").state is first
+
+
 async def test_an_oversized_status_message_is_truncated(rig, autojump_clock):
     """A status of megabytes is cut before it is replicated, and still acknowledged."""
     await rig.task("t1", "w1")

@@ -658,12 +658,31 @@ async def test_a_task_is_on_disk_before_its_container_starts(
     assert disk.writes - before < len(tasks)
 
 
-async def test_a_task_starts_even_if_the_disk_hangs(rig, disk, monkeypatch):
+async def test_the_order_to_stop_is_on_disk_before_the_signal(rig, fake, directory, monkeypatch):
+    """A daemon that dies in between would leave an exit that looks like the task's own."""
+    monkeypatch.setattr(store, "PERSIST_TIMEOUT", 600)
+    monkeypatch.setattr(store, "SAVE_EVERY", 600)
+    assignment, on_disk = task(), list[TaskState]()
+
+    def read_disk() -> None:
+        on_disk.extend(kept.task.desired for kept in TaskStorage(directory / "state").load())
+
+    rig.assign(assignment)
+    await rig.until(assignment, TaskState.RUNNING)
+    with fake.fault("POST .*/stop", read_disk):
+        rig.assign(wanting(assignment, TaskState.SHUTDOWN))
+        await rig.until(assignment, TaskState.SHUTDOWN)
+    assert on_disk == [TaskState.SHUTDOWN]
+
+
+async def test_a_task_starts_and_stops_even_if_the_disk_hangs(rig, disk, monkeypatch):
     monkeypatch.setattr(store, "PERSIST_TIMEOUT", 0.02)
     assignment = task()
     with disk.closed():
         rig.assign(assignment)
         await rig.until(assignment, TaskState.RUNNING)
+        rig.assign(wanting(assignment, TaskState.SHUTDOWN))
+        await rig.until(assignment, TaskState.SHUTDOWN)
 
 
 async def test_fresh_assignments_override_the_tasks_loaded_from_disk_at_startup(fake, directory):
