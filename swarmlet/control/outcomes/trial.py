@@ -58,7 +58,8 @@ def has_crashed(spec: ServiceSpec, task: Task) -> bool:
     if not task.running_at or task.status.stopped_by_hand:
         return False
     if task.status.state is TaskState.COMPLETE:
-        # Exit code 0 means "done", except for a server that is meant to go on.
+        # Exit code 0 means "done", except for a server that is meant to go on. Beside a policy that
+        # restarts it, an exposed port is proof enough; without one, it may be a migration's.
         is_server = bool(spec.ports or rule_of(spec).declared)
         return is_server and restart.should_restart(restart_policy(task.spec), task)
     return task.status.state is TaskState.FAILED
