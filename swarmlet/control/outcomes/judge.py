@@ -112,10 +112,14 @@ def _known_outcome(view: StoreView, service: Service) -> VersionOutcome:
 
 
 def _was_only_adjusted(view: StoreView, service: Service, since: int) -> bool:
-    """Whether a service is as in this earlier spec version, but for scaling, restarts and such."""
-    first_change = next((each for each in view.history(service.id) if each.version > since), None)
-    earlier = decode_spec(first_change.before or b"") if first_change else None
-    return earlier is not None and is_same_program(earlier.template, service.spec.template)
+    """Whether a service has had only scaling, restarts and such since this spec version.
+
+    A version in between counts even if it was undone: it may have migrated the data.
+    """
+    changes = (each for each in view.history(service.id) if each.version > since)
+    earlier = [decode_spec(each.before or b"") for each in changes]
+    present = service.spec.template
+    return bool(earlier) and all(s and is_same_program(s.template, present) for s in earlier)
 
 
 # --- failures -------------------------------------------------------------------------------------

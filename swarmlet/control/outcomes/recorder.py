@@ -16,8 +16,8 @@ from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
 from swarmlet.control.outcomes import incidents, proof
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.model import capabilities
-from swarmlet.model.objects import Service
-from swarmlet.model.outcomes import OutcomeState, VersionOutcome
+from swarmlet.model.objects import Service, Task, TaskState
+from swarmlet.model.outcomes import OutcomeCause, OutcomeState, VersionOutcome
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state.commands import AnyCommand, PutOutcome
 from swarmlet.state.store import ChangeSet, StoreView
@@ -48,7 +48,8 @@ class OutcomeRecorder:
     def dirty(view: StoreView, change: ChangeSet) -> set[str]:
         if not view.supports(capabilities.OUTCOMES):
             return set()
-        services = change.services | {task.service_id for task in change.tasks.values()}
+        changed = (task for task in change.tasks.values() if not _only_gets_ready(view, task))
+        services = change.services | {task.service_id for task in changed}
         for node_id in change.nodes:
             services.update(task.service_id for task in view.tasks_on_node(node_id))
         return services
@@ -114,6 +115,21 @@ class OutcomeRecorder:
         return None, 0
 
 
+def _only_gets_ready(view: StoreView, task: Task) -> bool:
+    """Whether a task is on its way without an obstacle, in a version that is taken to be starting.
+
+    Most changes of tasks are such steps, and none of them changes an outcome.
+    """
+    status = task.status
+    if status.state >= TaskState.RUNNING or status.reason or task.late_at or not task.is_active:
+        return False
+    stored = view.outcomes.get(task.service_id)
+    if stored is None:
+        return True
+    is_outdated = stored.spec_version < task.spec_version
+    return not stored.incidents and (is_outdated or stored.cause is OutcomeCause.STARTING)
+
+
 def _by_now(
     view: StoreView, service: Service, outcome: VersionOutcome, now: Instant, steady_since: Instant
 ) -> VersionOutcome:
@@ -134,6 +150,12 @@ def _by_now(
 
 def _is_news(stored: VersionOutcome | None, outcome: VersionOutcome) -> bool:
     """Whether an outcome is worth a write. Its reason changes with each task that starts."""
-    if stored is None:
-        return True
+    if stored is None or (stored.spec_version != outcome.spec_version and not stored.incidents):
+        # Every version begins like this, and readers take one without a record for it.
+        stored = VersionOutcome(
+            version=outcome.version,
+            spec_version=outcome.spec_version,
+            state=OutcomeState.PENDING,
+            cause=OutcomeCause.STARTING,
+        )
     return stored != replace(outcome, reason=stored.reason, plain_reason=stored.plain_reason)

@@ -76,7 +76,9 @@ def crash(world, name="web"):
 def test_a_new_service_is_pending_then_serves_and_is_proven_after_a_minute(world):
     world.send(web("slow"))
     world.tick(3)
-    assert (stored(world).state, stored(world).cause) == ("pending", OutcomeCause.STARTING)
+    starting = outcome_of(world.store, world.named("web"))
+    assert (starting.state, starting.cause) == ("pending", OutcomeCause.STARTING)
+    assert "web" not in world.store.outcomes
     world.fates = {}
     world.tick(50)
     assert stored(world).state is OutcomeState.SERVING
@@ -458,6 +460,37 @@ def test_a_restart_does_not_take_its_proof_from_a_version(world):
     keep_crashing(world, "web", seconds=100, after=1)
     assert stored(world).state is OutcomeState.FAILED
     assert world.states()[0] == "succeeded"
+
+
+def test_the_return_from_a_version_that_was_still_starting_must_prove_itself_again(world):
+    """The version in between has left no stored outcome, but may have migrated the data."""
+    world.deploy(web())
+    world.tick(70)
+    world.send(web("slow"))
+    world.tick(3)
+    assert stored(world).state is OutcomeState.PROVEN
+    assert not outcome_of(world.store, world.named("web")).was_proven
+    world.write(web())
+    assert not outcome_of(world.store, world.named("web")).was_proven
+
+
+def test_a_starting_task_has_its_service_judged_only_for_an_obstacle_or_the_end_of_one(world):
+    world.send(web("slow"))
+    world.tick(3)
+    [task] = world.wanted("web")
+
+    def is_judged_after(state, **status):
+        world.store.take_change()
+        world.report(task.id, state, **status)
+        dirty = OutcomeRecorder.dirty(world.store, world.store.take_change())
+        world.do(*world.record_outcomes().commands)
+        return "web" in dirty
+
+    assert is_judged_after(TaskState.STARTING, err="its volume is in use")
+    assert stored(world).cause is OutcomeCause.HINDERED
+    assert is_judged_after(TaskState.STARTING)
+    assert not is_judged_after(TaskState.STARTING, message="starting")
+    assert is_judged_after(TaskState.RUNNING)
 
 
 def test_an_update_serves_while_it_waits_out_the_default_monitor_period(world):
