@@ -13,7 +13,6 @@ from swarmlet.model.api.docker.services import SERVICES, WITH_SHORTAGES, ApiServ
 from swarmlet.model.objects import TaskState
 from swarmlet.model.outcomes import REPEATED_FAILURES, OutcomeCause
 from swarmlet.model.service_health import (
-    RESTART_CAUSES,
     HealthReport,
     ServiceState,
     ServiceVerdict,
@@ -141,17 +140,6 @@ class ServiceProgress(NamedTuple):
     def endings(self) -> list[SlotReport]:
         """The tasks that exited with success and are not restarted."""
         return [reason for reason in self.health.reasons if reason.cause == SlotProblemCause.ENDED]
-
-    @property
-    def ended_tasks(self) -> frozenset[str]:
-        """The IDs of the tasks whose end is the reason why their slot does not run."""
-        causes = {*RESTART_CAUSES, SlotProblemCause.FAILED}
-        return frozenset(each.task_id for each in self.health.reasons if each.cause in causes)
-
-    def without_pause(self) -> "ServiceProgress":
-        """The progress for a command that needs the tasks to run, in whichever version."""
-        all_run = self.running + len(self.endings) >= self.desired
-        return self._replace(failed="", health=replace(self.health, converged=all_run))
 
     @property
     def failing_checks(self) -> list[TaskProblem]:

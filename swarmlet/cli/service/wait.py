@@ -31,12 +31,7 @@ from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.defaults import MONITOR, longest_monitor
 from swarmlet.model.outcomes import OutcomeCause
 from swarmlet.model.quantities import NANOS
-from swarmlet.model.service_health import (
-    CRASH_LOOP,
-    RESTART_CAUSES,
-    ServiceState,
-    SlotProblemCause,
-)
+from swarmlet.model.service_health import CRASH_LOOP, RESTART_CAUSES, SlotProblemCause
 from swarmlet.model.serving import DEFAULT_TIMEOUT, TIMEOUT, is_optional
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.runtime import console
@@ -164,7 +159,6 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
     until: Callable[[ServiceProgress], bool] | None = None,
     ends_with: Callable[[Sequence[ServiceProgress]], object] = lambda _: False,
     unchanged: Container[str] = (),
-    only_starts: bool = False,
     scaling: bool = False,
     is_default_timeout: bool = False,
     check: Callable[[], None] = lambda: None,
@@ -174,20 +168,18 @@ def wait_for_convergence(  # noqa: PLR0913 - options by keyword
 
     ``follow`` is the command to suggest after ^C. ``until`` ends the wait early, once it is true
     for every service. So does ``ends_with``, which sees all services, even if one has failed.
-    Services in ``unchanged`` count as stable if their tasks are old enough, and their earlier
-    rollbacks are ignored; with ``only_starts``, so is the pause of an earlier update. Unless
-    ``scaling``, a canary release is awaited until it ends or needs a manual promotion.
-    Unschedulable replicas are awaited too if the user gave a timeout. ``check`` is called after
-    each poll, and may raise DidNotConverge. With ``outlasts_crashes``, the wait goes on although
-    tasks keep ending: for services that are known to work, and may need others that are no part of
-    their stack.
+    Services in ``unchanged`` count as stable if their tasks are old enough, and
+    their earlier rollbacks are ignored. Unless ``scaling``, a canary release is awaited until it
+    ends or needs a manual promotion. Unschedulable replicas are awaited too if the user gave a
+    timeout. ``check`` is called after each poll, and may raise DidNotConverge. With
+    ``outlasts_crashes``, the wait goes on although tasks keep ending: for services that are known
+    to work, and may need others that are no part of their stack.
     """
     if not ids:
         return []
     needs_all = timeout is not None and not is_default_timeout
     watch = _ConvergenceWatcher(app, ids, until, unchanged, scaling=scaling, needs_all=needs_all)
     watch.outlasts_crashes = outlasts_crashes
-    watch.only_starts = only_starts
     try:
         with progress_view(app) as view:
             statuses = watch.run(view, timeout, check, ends_with)
@@ -437,10 +429,7 @@ class _ConvergenceWatcher:
         self._specs: dict[str, ServiceSpec] = {}
         self._runs = RepeatedRuns()
         self._crash_logs = CrashLogs(app)
-        #: By the ID of a service with a paused update: the tasks that had ended at the first poll.
-        self._ended_before: dict[str, frozenset[str]] = {}
         self.outlasts_crashes = False
-        self.only_starts = False
 
     def run(
         self,
@@ -625,10 +614,6 @@ class _ConvergenceWatcher:
             status = status._replace(
                 rolled_back="", problems=problems, accepts_partial=status.partial
             )
-            if self.only_starts and status.health.state == ServiceState.PAUSED:
-                before = self._ended_before.setdefault(service_id, status.ended_tasks)
-                if status.ended_tasks <= before:
-                    status = status.without_pause()
         if self._scaling and status.step:
             # A release may take hours, and ``service scale`` has asked only for the replicas.
             status = status._replace(ends_in_step=status.running == status.desired)

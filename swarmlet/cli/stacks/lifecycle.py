@@ -34,6 +34,7 @@ from swarmlet.model.stack_dialect import recreate_advice
 from swarmlet.model.stack_planning.lifecycle import ending_stages
 from swarmlet.model.stack_planning.running import RunningStack
 from swarmlet.model.stack_plans import PlanKind
+from swarmlet.model.update_states import UpdateState
 
 _FOLLOW: Final = "swarmlet service ls"
 
@@ -53,7 +54,10 @@ def _by_stack(
         stacks.setdefault(stack_of(service.spec), []).append(service)
     turns = {}
     for stack, members in stacks.items():
-        if stack and (len(members) > 1 or kind is PlanKind.RESTART):
+        # Only a plan tells the crash that has paused an update from one after the start.
+        is_paused = members[0].update_status.state == UpdateState.PAUSED
+        starts_paused = is_paused and kind is PlanKind.START
+        if stack and (len(members) > 1 or kind is PlanKind.RESTART or starts_paused):
             if turn := Turn.ask_for(app, stack, kind):
                 turns[stack] = turn
 
@@ -258,7 +262,7 @@ def _wait(
 ) -> None:
     ids = [service.id for service in services]
     statuses = wait.wait_for_convergence(
-        app, ids, timeout=timeout, follow=_FOLLOW, unchanged=unchanged, only_starts=True
+        app, ids, timeout=timeout, follow=_FOLLOW, unchanged=unchanged
     )
     wait.print_results(app, statuses)
 

@@ -53,26 +53,3 @@ def test_a_start_fails_if_the_tasks_of_a_paused_update_crash_again(shop, line):
     for container in shop.engine.containers.values():
         container["Program"] = "crashes"
     assert "paused" in shop.run(line, 9).err
-
-
-def pause_outside_a_stack(shop):
-    shop.run("service create --name alone --replicas 2 --update-order start-first app:1")
-    shop.cluster.sleep(70)
-    shop.run("service update --image crashes:1 alone", 9)
-    shop.cluster.sleep(30)
-    shop.run("stop alone")
-
-
-def test_a_service_outside_a_stack_starts_although_its_update_is_paused(shop):
-    pause_outside_a_stack(shop)
-    result = shop.run("start alone")
-    assert "service alone: 2/2 converged" in result.err
-    assert "an earlier version still runs in 2 tasks" in result.err
-
-
-def test_the_start_of_a_service_outside_a_stack_fails_by_a_new_crash(shop):
-    pause_outside_a_stack(shop)
-    shop.engine.programs["app:1"] = "crashes"
-    for container in shop.engine.containers.values():
-        container["Program"] = "crashes"
-    assert "paused" in shop.run("start alone", 9).err
