@@ -559,6 +559,24 @@ def test_a_rollback_skips_a_version_that_only_labelled_or_scaled_a_crashing_imag
     assert "back at version 1" in shop.run("stack rollback shop").err
 
 
+def test_a_rollback_skips_the_versions_that_followed_the_scaling_of_a_crashing_image(shop):
+    def deploy(image, options="", status=0):
+        web = {"image": image, "restart": "always"}
+        shop.write({"services": {"web": web, "api": {"image": "app:3", "restart": "always"}}})
+        shop.run(f"{UP} --wait {options}", status)
+
+    deploy("app:1")
+    shop.cluster.sleep(70)
+    crash_after(shop.cluster, "app:2", 45)
+    deploy("app:2")
+    deploy("app:2", "--scale web=2")
+    deploy("app:2", "--scale web=2 --scale api=2")
+    shop.cluster.sleep(200)
+    deploy("unstartable:1", status=9)
+    shop.run("stack rollback shop")
+    assert shop.images()["web"] == "app:1"
+
+
 def test_an_update_pauses_at_the_first_server_that_ends_before_it_was_healthy(shop):
     def write(image):
         web = {"image": image, "restart": "on-failure", "ports": ["80:80"], "healthcheck": CHECK}
