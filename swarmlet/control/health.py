@@ -405,11 +405,15 @@ def _may_return(view: StoreView, service: Service, tasks: Sequence[Task]) -> boo
     return node is not None and node.schedulable and suits_group(view, service, node)
 
 
-def _is_finished(service: Service, tasks: Iterable[Task]) -> bool:
+def _is_finished(service: Service, tasks: Sequence[Task]) -> bool:
     """Whether the restart policy starts nothing more in a slot whose last task ended."""
-    policy = restart_policy(service.spec.task_template)
-    version = service.spec_version
-    start = restart.next_start(policy, tasks, spec_version=version, now=Instant(0))
+    own = service
+    if service.is_paused and (old := service.fallback):
+        # The slot may have kept the old version, whose end would pass for a wait for the new one.
+        last = max(tasks, key=attrgetter("created_at"))
+        own = old if last.spec_version == old.spec_version else service
+    policy = restart_policy(own.spec.task_template)
+    start = restart.next_start(policy, tasks, spec_version=own.spec_version, now=Instant(0))
     return start is None or service.is_stopped
 
 
