@@ -129,11 +129,13 @@ def _restarted_at_once(spec: ServiceSpec) -> ServiceSpec:
 
 
 def _has_ended(view: StoreView, service: Service) -> bool:
-    """Whether a task of a stopped service had completed by itself before the stop."""
+    """Whether a stopped service must run again, since a task had completed before the stop."""
     if service.spec.is_job:
         return False
     slots = map(view.tasks_in_slot, view.unsteady_slots(service.id))
-    attempts = filter(None, map(restart.newest_attempt, slots))
+    attempts = list(filter(None, map(restart.newest_attempt, slots)))
+    if service.is_paused and not all(map(restart.ended_by_itself, attempts)):
+        return False  # a new run would give the failed version to the replicas that were spared
     return any(task.status.state is TaskState.COMPLETE for task in attempts)
 
 

@@ -22,7 +22,8 @@ from swarmlet.state.sidecars import main_of
 from swarmlet.state.store import StoreView
 from swarmlet.state.task_claims import may_run
 
-#: After this time, a global service without any task is taken to have no suitable node.
+#: The time in which the leader makes a service's tasks. A global service that has none by then is
+#: taken to have no suitable node.
 NO_NODE: Final = 5 * SECOND
 
 
@@ -129,18 +130,24 @@ class PlanJudge:
         return not (is_deployed or step.writes)
 
     def _beside_pause(self, service: Service, health: ServiceHealth, paused: Verdict) -> Verdict:
-        """Judge the start of a service with a paused update by what has failed since.
+        """Judge the start of a service with a paused update: it fails unless its tasks come up.
 
-        Otherwise a crash from before the stop would fail the start, and keep the dependents down.
+        A crash from before the stop must not fail the start, and keep the dependents down.
         """
         assert service.update_status is not None
         first = self._view.task(service.update_status.failed_task)
         failed = filter(None, (first, *(reason.task for reason in health.reasons)))
         if any((task.ended_at or task.late_at) > self._plan.began_at for task in failed):
             return paused
-        if health.counts.running < health.counts.wanted:
+        if health.others.keys() <= {"complete"}:
+            return self._objection(service, health) or Verdict(Readiness.RUNNING)
+        for problem in health.reasons:
+            if problem.cause is SlotProblemCause.NO_PLACE:
+                return Verdict(Readiness.HINDERED, problem.message, is_stuck=True)
+        has_coming_task = any(not task.serves for task in self._view.active_tasks(service.id))
+        if has_coming_task or abs(self._now - service.updated_at) < NO_NODE:
             return Verdict(Readiness.STARTING, "not all of its tasks run")
-        return Verdict(Readiness.RUNNING)
+        return paused
 
     def _of_rollback(self, service: Service, own: Verdict) -> Verdict:
         if service.is_updating and not self.is_atomic:

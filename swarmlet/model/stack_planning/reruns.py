@@ -36,12 +36,17 @@ def with_reruns(
             follows = any(need.restart and need.service in replaced for need in after[name])
             if follows and health.state != ServiceState.SCHEDULED:
                 service = service._replace(is_forced=True)
-            else:
+            elif not (service.keeps_settings and _spares_replicas(health)):
                 service = service._replace(reruns=_reruns(health, is_job=present.spec.is_job))
         result[name] = service
     for name in result.keys() & jobs_run:
         result[name] = result[name]._replace(reruns=False)
     return result
+
+
+def _spares_replicas(health: HealthReport) -> bool:
+    """Whether a paused update has left tasks running. A new run would give them its version."""
+    return health.state == ServiceState.PAUSED and health.running_tasks > 0
 
 
 def _reruns(health: HealthReport, *, is_job: bool) -> bool | None:

@@ -49,7 +49,75 @@ def test_start_and_no_recreate_leave_a_paused_update_paused(shop, line):
 def test_a_start_fails_if_the_tasks_of_a_paused_update_crash_again(shop, line):
     pause(shop, deploy=START_FIRST)
     shop.run("compose -p shop stop")
-    shop.engine.programs["app:1"] = "crashes"
-    for container in shop.engine.containers.values():
-        container["Program"] = "crashes"
+    let_crash(shop, "app:1")
     assert "paused" in shop.run(line, 9).err
+
+
+def let_crash(shop, image):
+    shop.engine.programs[image] = "crashes"
+    for container in shop.engine.containers.values():
+        if container["Image"] == image:
+            container["Program"] = "crashes"
+
+
+def pause_alone(shop, **settings):
+    """Pause the update of a stack's only service, which has no check, at the image app:2."""
+    shop.write({"services": {"web": {"image": "app:1"} | settings}})
+    shop.run(UP)
+    shop.cluster.sleep(70)
+    let_crash(shop, "app:2")
+    shop.write({"services": {"web": {"image": "app:2"} | settings}})
+    shop.run(UP, 9)
+    shop.cluster.sleep(30)
+
+
+@pytest.mark.parametrize("mode", ["replicated", "global"])
+def test_a_start_fails_if_a_paused_update_has_left_no_task_to_start(shop, mode):
+    pause_alone(shop, restart="no", deploy={"mode": mode})
+    assert "paused" in shop.run("start shop_web", 9).err
+
+
+@pytest.mark.parametrize("line", ["start shop_web", "compose -p shop start --wait"])
+@pytest.mark.parametrize(
+    "settings", [{"restart": "no"}, {"restart": "always", "deploy": {"mode": "global"}}]
+)
+def test_a_start_fails_at_the_crash_of_the_version_that_a_pause_has_kept(shop, line, settings):
+    pause_alone(shop, **settings)
+    shop.run("compose -p shop stop")
+    let_crash(shop, "app:1")
+    assert "the update was paused" in shop.run(line, 9).err
+
+
+def test_the_last_crash_of_the_version_that_a_pause_has_kept_is_an_outage(shop):
+    pause_alone(shop, restart="no")
+    shop.run("compose -p shop stop")
+    let_crash(shop, "app:1")
+    shop.run("start shop_web", 9)
+    shop.cluster.sleep(100)
+    assert "Other tasks: 1 failed" in shop.run("service why shop_web").out
+    assert "outage: shop_web is down" in shop.cluster.run("status").out
+
+
+def test_a_start_beside_a_paused_update_does_not_wait_for_room_for_ever(shop):
+    pause_alone(shop, restart="always")
+    shop.run("compose -p shop stop")
+    shop.run("node update --availability drain n1")
+    assert "no suitable node" in shop.run("start shop_web", 9).err
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_start_runs_no_ended_replica_again_while_a_pause_spares_the_others(shop, is_stopped):
+    settings = {"restart": "on-failure", "ports": ["80:80"], "deploy": {"replicas": 3}}
+    write(shop, "app:1", **settings)
+    shop.run(UP)
+    shop.cluster.sleep(70)
+    write(shop, "completes:2", **settings)
+    shop.run(UP, 9)
+    shop.cluster.sleep(60)
+    if is_stopped:
+        shop.run("compose -p shop stop")
+    spec = shop.spec("web")
+    shop.run("compose -p shop start web", 9)
+    shop.cluster.sleep(30)
+    assert shop.running_images("web") == ["app:1"] * 2
+    assert (shop.spec("web"), update_state(shop)) == (spec, "paused")
