@@ -30,7 +30,13 @@ from swarmlet.model.releases import PROMOTE
 from swarmlet.model.schedules.labels import has_schedule, is_unscheduled_job
 from swarmlet.model.secret_files import is_unpacked
 from swarmlet.model.sidecars import main_name
-from swarmlet.model.specs import NetworkAttachment, ServiceSpec, decode_spec, stack_of
+from swarmlet.model.specs import (
+    NetworkAttachment,
+    ServiceSpec,
+    decode_spec,
+    is_same_program,
+    stack_of,
+)
 from swarmlet.model.stack_planning.planner import ComputedPlan, compute_plan
 from swarmlet.model.stack_planning.running import ServiceTarget, WantedState
 from swarmlet.model.stack_plans import StepAction
@@ -107,8 +113,8 @@ def plan(
         if first == len(writes):
             continue
         is_named = not automatic and first and writes[first - 1][0].number == target
-        while not is_named and first and _never_worked(*writes[first - 1], writes[first][1]):
-            first -= 1
+        while not is_named and (failed := _failed_write(writes, first)) is not None:
+            first = failed
         step = _undoing_step(view, stack, name, writes[first][1], writes[-1][1])
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
@@ -160,6 +166,22 @@ def remaining_steps(view: StoreView, stack: str, version: Deployment) -> list[St
         for step in untaken_steps(view, stack, version)
         if step.name not in (spared | needed if step.action is Action.REMOVE else spared)
     ]
+
+
+def _failed_write(writes: Sequence[tuple[Deployment, ServiceChange]], after: int) -> int | None:
+    """The index of the write to blame, if the spec that write ``after`` has replaced never worked.
+
+    A label or a replica count can succeed while the program from before it is about to fail.
+    """
+    later = writes[after][1]
+    for index in reversed(range(after)):
+        deployment, change = writes[index]
+        if _never_worked(deployment, change, later):
+            return index
+        old, new = decode_spec(change.before), decode_spec(change.after)
+        if not (old and new and is_same_program(old.template, new.template)):
+            break
+    return None
 
 
 def _never_worked(deployment: Deployment, change: ServiceChange, later: ServiceChange) -> bool:

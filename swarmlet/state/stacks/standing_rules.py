@@ -4,7 +4,6 @@ Each rule gets the standing before the event, and the history after it.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import dropwhile
 from typing import Final
 
 from msgspec.structs import replace
@@ -197,11 +196,10 @@ def _without_proofs(standing: StackStanding, numbers: Collection[int]) -> StackS
 
 
 def _failed(standing: StackStanding, history: History, version: Deployment) -> StackStanding:
-    # A rollback passes over a failed write, but not over a later label or replica count. So from
-    # such a change on, each version would bring the failed tasks back.
+    # Else a later label or replica count would make the same tasks a version to return to.
     later = (each for each in history if each.number > version.number)
-    adjusted = dropwhile(lambda each: version.failed_service not in each.changes, later)
-    standing = _without_proofs(standing, {version.number, *(each.number for each in adjusted)})
+    adjusting = {each.number for each in later if version.failed_service in each.changes}
+    standing = _without_proofs(standing, {version.number, *adjusting})
     if version.needs_rollback and standing.base == version.number:
         standing = replace(standing, base=standing.proven_before(version.number))
     programs = changed_programs(version)

@@ -559,7 +559,7 @@ def test_a_rollback_skips_a_version_that_only_labelled_or_scaled_a_crashing_imag
     assert "back at version 1" in shop.run("stack rollback shop").err
 
 
-def test_a_rollback_skips_the_versions_that_followed_the_scaling_of_a_crashing_image(shop):
+def test_a_rollback_does_not_take_a_crashing_image_from_the_version_that_scaled_it(shop):
     def deploy(image, options="", status=0):
         web = {"image": image, "restart": "always"}
         shop.write({"services": {"web": web, "api": {"image": "app:3", "restart": "always"}}})
@@ -574,7 +574,32 @@ def test_a_rollback_skips_the_versions_that_followed_the_scaling_of_a_crashing_i
     shop.cluster.sleep(200)
     deploy("unstartable:1", status=9)
     shop.run("stack rollback shop")
-    assert shop.images()["web"] == "app:1"
+    assert (shop.images()["web"], shop.running_images("api")) == ("app:1", ["app:3"] * 2)
+
+
+def test_a_rollback_keeps_a_scaled_image_that_has_recovered_from_its_crashes(shop):
+    def deploy(web, api, options="--scale web=2", status=0):
+        images = {"web": web, "api": api}
+        shop.write({"services": {k: {"image": v, "restart": "always"} for k, v in images.items()}})
+        shop.run(f"{UP} --wait {options}", status)
+
+    deploy("app:1", "app:1", "")
+    shop.cluster.sleep(70)
+    deploy("app:2", "app:1", "")
+    deploy("app:2", "app:1")
+    deploy("app:2", "app:4")
+    for _ in range(10):
+        if states(shop)[1] != "failed":
+            for container in shop.containers("web"):
+                shop.engine.end(container["Id"], 1)
+            shop.cluster.sleep(25)
+    assert states(shop)[1] == "failed"
+    shop.cluster.sleep(100)
+    deploy("app:2", "app:4")
+    shop.cluster.sleep(70)
+    deploy("app:2", "unstartable:1", status=9)
+    shop.run("stack rollback shop")
+    assert shop.images() == {"web": "app:2", "api": "app:4"}
 
 
 def test_an_update_pauses_at_the_first_server_that_ends_before_it_was_healthy(shop):
