@@ -397,7 +397,7 @@ def _should_have_task(view: StoreView, service: Service, tasks: Sequence[Task]) 
         return True
     last = restart.newest_attempt(tasks)
     exited = last is not None and restart.ended_by_itself(last)
-    return exited and not _is_finished(service, tasks) and _may_return(view, service, tasks)
+    return exited and not _final_attempt(service, tasks) and _may_return(view, service, tasks)
 
 
 def _may_return(view: StoreView, service: Service, tasks: Sequence[Task]) -> bool:
@@ -405,16 +405,17 @@ def _may_return(view: StoreView, service: Service, tasks: Sequence[Task]) -> boo
     return node is not None and node.schedulable and suits_group(view, service, node)
 
 
-def _is_finished(service: Service, tasks: Sequence[Task]) -> bool:
-    """Whether the restart policy starts nothing more in a slot whose last task ended."""
+def _final_attempt(service: Service, tasks: Sequence[Task]) -> Task | None:
+    """A slot's last task, if that has ended and the restart policy starts no other."""
     own = service
-    if service.is_paused and (old := service.fallback):
-        # The slot may have kept the old version, whose end would pass for a wait for the new one.
-        last = max(tasks, key=attrgetter("created_at"))
-        own = old if last.spec_version == old.spec_version else service
+    old = service.fallback if service.is_paused else None
+    if old and max(tasks, key=attrgetter("created_at")).spec_version == old.spec_version:
+        # The slot has kept the old version, whose end would pass for a wait for the new one.
+        own = old
+        tasks = [task for task in tasks if task.spec_version == old.spec_version]
     policy = restart_policy(own.spec.task_template)
     start = restart.next_start(policy, tasks, spec_version=own.spec_version, now=Instant(0))
-    return start is None or service.is_stopped
+    return restart.newest_attempt(tasks) if start is None or service.is_stopped else None
 
 
 # --- words and reasons --------------------------------------------------------------------------
@@ -430,11 +431,11 @@ def _slot_state(service: Service, tasks: Sequence[Task]) -> str:
     if any(task.serves for task in tasks):
         return "running"
     starting = _starting_task(tasks)
-    last = restart.newest_attempt(tasks)
     if starting is not None:
         state = starting.status.state
         return "unready" if state is TaskState.RUNNING else state.api_name
-    if last is None or not _is_finished(service, tasks):
+    last = _final_attempt(service, tasks)
+    if last is None:
         return "waiting"
     return "complete" if restart.has_succeeded(service.spec, last) else "failed"
 
@@ -465,8 +466,7 @@ def _slot_problems(service: Service, tasks: Sequence[Task]) -> Iterator[SlotProb
     failures = [task for task in attempts if _is_failure(task)]
     exits = [task for task in attempts if task.status.state is TaskState.COMPLETE]
 
-    last = restart.newest_attempt(tasks)
-    if starting is None and last is not None and _is_finished(service, tasks):
+    if starting is None and (last := _final_attempt(service, tasks)):
         # No attempt will follow, so whoever waits for the service must learn that this is final.
         has_succeeded = restart.has_succeeded(service.spec, last)
         cause = SlotProblemCause.ENDED if has_succeeded else SlotProblemCause.FAILED
