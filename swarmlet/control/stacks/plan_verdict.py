@@ -139,11 +139,13 @@ class PlanJudge:
         failed = filter(None, (first, *(reason.task for reason in health.reasons)))
         if any((task.ended_at or task.late_at) > self._plan.began_at for task in failed):
             return paused
-        if health.others.keys() <= {"complete"}:
+        unplaced = [each for each in health.reasons if each.cause is SlotProblemCause.NO_PLACE]
+        # As in any start, replicas without room are not waited for while others run.
+        tolerated = len(unplaced) if health.counts.running else 0
+        if sum(health.others.values()) <= tolerated:
             return self._objection(service, health) or Verdict(Readiness.RUNNING)
-        for problem in health.reasons:
-            if problem.cause is SlotProblemCause.NO_PLACE:
-                return Verdict(Readiness.HINDERED, problem.message, is_stuck=True)
+        if unplaced:
+            return Verdict(Readiness.HINDERED, unplaced[0].message, is_stuck=True)
         has_coming_task = any(not task.serves for task in self._view.active_tasks(service.id))
         if has_coming_task or abs(self._now - service.updated_at) < NO_NODE:
             return Verdict(Readiness.STARTING, "not all of its tasks run")

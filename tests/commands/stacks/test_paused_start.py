@@ -121,3 +121,35 @@ def test_a_start_runs_no_ended_replica_again_while_a_pause_spares_the_others(sho
     shop.cluster.sleep(30)
     assert shop.running_images("web") == ["app:1"] * 2
     assert (shop.spec("web"), update_state(shop)) == (spec, "paused")
+
+
+def test_a_start_beside_a_paused_update_accepts_more_replicas_than_places(shop):
+    deploy = {"replicas": 2, "placement": {"max_replicas_per_node": 1}}
+    for image in ("app:1", "unstartable:1"):
+        shop.write({"services": {"web": {"image": image, "restart": "always", "deploy": deploy}}})
+        shop.cluster.run("compose", "-p", "shop", "up", "-d")
+        shop.cluster.sleep(70)
+    assert update_state(shop) == "paused"
+    shop.run("stop shop")
+    shop.run("start shop")
+    assert shop.running_images("web") == ["app:1"]
+
+
+def test_a_start_fails_if_a_pause_keeps_it_from_running_an_ended_replica_again(shop):
+    pause_alone(shop, restart="on-failure", deploy=START_FIRST)
+    shop.engine.end(shop.containers("web")[0]["Id"], 0)
+    shop.cluster.sleep(20)
+    shop.run("stop shop")
+    assert "the update was paused" in shop.run("compose -p shop start --wait", 9).err
+
+
+def test_status_names_the_crash_of_the_old_version_in_a_slot_that_has_got_it_back(shop):
+    shop.write({"services": {"web": {"image": "app:1", "restart": "no"}}})
+    shop.run(UP)
+    shop.cluster.sleep(70)
+    shop.write({"services": {"web": {"image": "unstartable:1", "restart": "no"}}})
+    shop.run(UP, 9)
+    shop.cluster.sleep(30)
+    shop.engine.end(shop.containers("web")[0]["Id"], 7)
+    shop.cluster.sleep(100)
+    assert "shop_web.1 on n1: task: non-zero exit (7)" in shop.run("service why shop_web").out
