@@ -20,8 +20,8 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     """A service's spec before and after a deployment, as msgpack; b"" if the service was absent.
 
     ``registry_auth`` is the previous registry login. ``was_updating``: the update to ``before`` had
-    not come to serve, so that spec may never have worked. ``networks`` maps the IDs of its
-    networks to their names at that time.
+    not come to serve, or had failed before its proof, so that spec may never have worked.
+    ``networks`` maps the IDs of its networks to their names at that time.
     """
 
     before: bytes = b""

@@ -203,7 +203,9 @@ def _failed(standing: StackStanding, history: History, version: Deployment) -> S
     if version.needs_rollback and standing.base == version.number:
         standing = replace(standing, base=standing.proven_before(version.number))
     programs = changed_programs(version)
-    with_others = {name: version.number for name in version.changes if programs - {name}}
+    # A created service has no earlier spec, so no rollback mixes that with the others' release.
+    updated = (name for name, change in version.changes.items() if change.before)
+    with_others = {name: version.number for name in updated if programs - {name}}
     return replace(standing, failed_in=dict(sorted((with_others | standing.failed_in).items())))
 
 

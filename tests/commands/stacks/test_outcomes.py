@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from swarmlet.control.stacks.rollback_target import default_target
 
 from tests.commands.outages import crash_after, crash_for
 from tests.commands.stacks.shop import DEPLOY, error_of
@@ -575,6 +576,40 @@ def test_a_rollback_does_not_take_a_crashing_image_from_the_version_that_scaled_
     deploy("unstartable:1", status=9)
     shop.run("stack rollback shop")
     assert (shop.images()["web"], shop.running_images("api")) == ("app:1", ["app:3"] * 2)
+
+
+def test_a_rollback_passes_over_a_crashing_image_whose_pause_a_scaling_has_ended(shop):
+    def deploy(web, api):
+        images = {"web": web, "api": api}
+        shop.write({"services": {k: {"image": v, "restart": "always"} for k, v in images.items()}})
+        shop.run(f"{UP} --wait")
+
+    deploy("app:1", "app:1")
+    shop.cluster.sleep(70)
+    crash_after(shop.cluster, "app:2", 30)
+    deploy("app:2", "app:1")
+    deploy("app:2", "app:3")
+    shop.cluster.sleep(100)
+    shop.run("service scale -d shop_web=3")
+    shop.cluster.sleep(200)
+    assert "UpdateStatus" not in shop.service("web")
+    deploy("app:4", "app:3")
+    shop.run("stack rollback shop")
+    assert shop.images() == {"web": "app:1", "api": "app:3"}
+
+
+def test_a_service_that_has_never_worked_leaves_the_later_versions_to_return_to(shop):
+    def deploy(web, new, *names):
+        images = {"web": web, "new": new}
+        shop.write({"services": {k: {"image": v, "restart": "always"} for k, v in images.items()}})
+        shop.cluster.run(*UP.split(), "--wait", *names)
+        shop.cluster.sleep(70)
+
+    deploy("app:1", "crashes:1")
+    deploy("app:2", "crashes:1", "web")
+    deploy("app:3", "app:1")
+    assert states(shop) == ["failed", "succeeded", "succeeded"]
+    assert default_target(shop.cluster.world.view, "shop") == 2
 
 
 def test_a_rollback_keeps_a_scaled_image_that_has_recovered_from_its_crashes(shop):
