@@ -14,9 +14,8 @@ from swarmlet.cli.stacks.ordered import Waiting
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.cli.stacks.watching import going_on_alone
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
-from swarmlet.model.api import plan_routes
 from swarmlet.model.api.docker.services import ApiService
-from swarmlet.model.api.plan_routes import FailureReport, PlanProgress, ProgressQuery
+from swarmlet.model.api.plan_routes import FailureReport, PlanProgress
 from swarmlet.model.api.wanted_stacks import LifecycleRequest
 from swarmlet.model.origins import dotenv_config
 from swarmlet.model.quantities import NANOS
@@ -85,7 +84,7 @@ def remove(
 def _follow(
     app: App, turn: Turn, progress: PlanProgress, asked: Removal, *, detach: bool
 ) -> PlanProgress:
-    reports = poll(app, lambda: turn.ask(plan_routes.PROGRESS, ProgressQuery()))
+    reports = poll(app, turn.progress)
     steps_shown = 0
     cleaned_shown = 0
     stopping = 0

@@ -100,6 +100,18 @@ class Turn:
     def ask(self, route: TypedRoute[Request, Reply], request: Request) -> Reply:
         return ask(self._app.client, route, request, name=self.stack, id=self.id)
 
+    def progress(self, steps_known: int = 0) -> PlanProgress:
+        """Fetch the progress of the plan, which has begun. Raises SwarmletError."""
+        progress = self.ask(plan_routes.PROGRESS, ProgressQuery(steps_known))
+        if progress.state == PlanState.WAITING:
+            # It neither runs nor has failed, which would pass for its success.
+            raise DidNotConverge(
+                f"the cluster has lost this {self.kind} of {self.stack}: "
+                "its managers are back at a state from before it began",
+                advice=f"see {self._history()}, then repeat the command",
+            )
+        return progress
+
     def hand_over(
         self, work_out: Callable[[], PlanRequest], *, replaces: bool, timeout: float | None
     ) -> PlanProgress:

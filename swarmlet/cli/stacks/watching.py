@@ -23,13 +23,11 @@ from swarmlet.cli.stacks.points import describe_point
 from swarmlet.cli.stacks.turn import Turn, describe
 from swarmlet.client.typed import decode
 from swarmlet.errors import REFUSALS, FailedPrecondition, SwarmletError
-from swarmlet.model.api import plan_routes
 from swarmlet.model.api.docker.services import ApiService
 from swarmlet.model.api.plan_routes import (
     FailureReport,
     PlanProgress,
     PlanRequest,
-    ProgressQuery,
     StepReport,
 )
 from swarmlet.model.quantities import NANOS
@@ -146,7 +144,7 @@ class PlanWatcher:
 
     def _reports(self, first: PlanProgress) -> Iterator[PlanProgress]:
         def fetch() -> PlanProgress:
-            return self._turn.ask(plan_routes.PROGRESS, ProgressQuery(len(self._taken)))
+            return self._turn.progress(len(self._taken))
 
         yield first
         timeout = self._request.timeout / NANOS

@@ -661,3 +661,17 @@ def test_the_error_of_a_global_service_counts_its_failed_task_in_the_total(clust
     options = "--no-resolve-image --mode global --restart-condition none --name web crashes:1"
     result = cluster.run("service", "create", *options.split())
     assert "1 of 1 tasks failed" in result.err
+
+
+@pytest.mark.parametrize("verb", ["up -d --force-recreate", "restart", "down"])
+def test_a_plan_that_is_back_in_line_after_a_restore_of_the_managers_has_not_succeeded(shop, verb):
+    shop.write({"services": {"web": {"image": "app:1"}}})
+    shop.run(f"{UP} -d")
+    [plan] = shop.cluster.world.view.plans["shop"]
+    waiting = shop.cluster.get(f"/swarmlet/stacks/shop/plans/{plan.id}") | {"State": "waiting"}
+
+    def back_in_line(_command, request):
+        return (200, waiting) if request.method == "GET" and "/plans/" in request.path else None
+
+    result = shop.run(f"compose -p shop {verb}", 9, on_request=back_in_line)
+    assert "the cluster has lost this" in result.err
