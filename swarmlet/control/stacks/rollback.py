@@ -1,7 +1,7 @@
 """What a stack's return to an earlier version wants: which service gets which stored spec."""
 
 from collections.abc import Container, Iterator, Mapping, Sequence
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -37,6 +37,7 @@ from swarmlet.model.specs import (
     is_same_program,
     stack_of,
 )
+from swarmlet.model.stack_planning.history import with_adjustments
 from swarmlet.model.stack_planning.planner import ComputedPlan, compute_plan
 from swarmlet.model.stack_planning.running import ServiceTarget, WantedState
 from swarmlet.model.stack_plans import StepAction
@@ -53,8 +54,6 @@ from swarmlet.state.stopping import held_for_job
 from swarmlet.state.store import StoreView
 from swarmlet.state.tables import NamedTable
 from swarmlet.state.task_claims import has_completed
-
-_T = TypeVar("_T")
 
 Needs = Mapping[str, Sequence[Dependency]]
 
@@ -115,7 +114,7 @@ def plan(
         is_named = not automatic and first and writes[first - 1][0].number == target
         while not is_named and (failed := _failed_write(writes, first)) is not None:
             first = failed
-        step = _undoing_step(view, stack, name, writes[first][1], writes[-1][1])
+        step = _undoing_step(view, stack, name, [change for _, change in writes[first:]])
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)
@@ -189,23 +188,22 @@ def _never_worked(deployment: Deployment, change: ServiceChange, later: ServiceC
     return failed and later.was_updating and bool(change.before)
 
 
-def _undoing_step(
-    view: StoreView, stack: str, name: str, first: ServiceChange, last: ServiceChange
-) -> Step:
-    """The step that undoes a service's changes, from the oldest, ``first``, to ``last``."""
+def _undoing_step(view: StoreView, stack: str, name: str, undone: Sequence[ServiceChange]) -> Step:
+    """The step that undoes these changes of a service, of which the oldest comes first."""
+    first = undone[0]
     service = view.service_by_name(name)
     spec = decode_spec(first.before)
     if service is not None and spec is None and stack_of(service.spec) != stack:
         return Step(name, Action.KEEP, None)
     known = spec or (service.spec if service else None)
     if known and is_unscheduled_job(known):
-        return _job_step(view, name, service, first, last)
+        return _job_step(view, name, service, undone)
     if spec is None:
         return Step(name, Action.REMOVE if service else Action.KEEP, service)
     spec = _with_present_networks(view, with_present_files(view, spec), first.networks)
     if service is None:
         return Step(name, Action.CREATE, None, initial_spec(spec), first.registry_auth)
-    spec = keep_replicas(service.spec, _with_adjustments(spec, decode_spec(last.after), service))
+    spec = keep_replicas(service.spec, _adjusted(spec, undone, service))
     auth = login_for(service, spec, first.registry_auth)
     return _with_spec(Step(name, Action.UPDATE, service, registry_auth=auth), spec)
 
@@ -225,7 +223,7 @@ def stays_sidecar(step: Step) -> bool:
 
 
 def _job_step(
-    view: StoreView, name: str, job: Service | None, first: ServiceChange, last: ServiceChange
+    view: StoreView, name: str, job: Service | None, undone: Sequence[ServiceChange]
 ) -> Step:
     """A rollback's step for a job, which gets its earlier spec but is not run.
 
@@ -233,11 +231,12 @@ def _job_step(
     """
     if job is None or not job.spec.is_job:
         return Step(name, Action.SKIP_JOB, job)
+    first = undone[0]
     spec = job.spec
     auth = job.registry_auth
     if earlier := decode_spec(first.before):
         earlier = _with_present_networks(view, with_present_files(view, earlier), first.networks)
-        earlier = _with_adjustments(earlier, decode_spec(last.after), job)
+        earlier = _adjusted(earlier, undone, job)
         if earlier == job.spec:
             return Step(name, Action.SKIP_JOB, job)
         # What only a job lacks must not keep the services that serve from going back.
@@ -263,37 +262,10 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
         )
 
 
-def _with_adjustments(
-    spec: ServiceSpec, deployed: ServiceSpec | None, service: Service
-) -> ServiceSpec:
-    """The spec to roll back to, keeping manual changes made since the last deployment.
-
-    A setting is reverted only if the undone deployments changed it.
-    """
-    present = service.spec
-    template = replace(spec.task_template, force_update=present.task_template.force_update)
-    if deployed is None:
-        return replace(spec, task_template=template)
-
-    def merged(earlier: _T, last: _T, now: _T) -> _T:
-        return now if earlier == last else earlier
-
-    labels = {
-        key: merged(spec.labels.get(key), deployed.labels.get(key), present.labels.get(key))
-        for key in (*spec.labels, *present.labels)
-    }
-    return replace(
-        spec,
-        task_template=template,
-        mode=spec.mode
-        if scaling_policy(present)
-        else merged(spec.mode, deployed.mode, present.mode),
-        update_config=merged(spec.update_config, deployed.update_config, present.update_config),
-        rollback_config=merged(
-            spec.rollback_config, deployed.rollback_config, present.rollback_config
-        ),
-        labels={key: value for key, value in labels.items() if value is not None},
-    )
+def _adjusted(spec: ServiceSpec, undone: Sequence[ServiceChange], service: Service) -> ServiceSpec:
+    """The spec to roll back to, with the changes by hand. An autoscaler's replicas are none."""
+    adjusted = with_adjustments(spec, undone, service.spec)
+    return replace(adjusted, mode=spec.mode) if scaling_policy(service.spec) else adjusted
 
 
 def with_present_files(view: StoreView, spec: ServiceSpec) -> ServiceSpec:

@@ -1,7 +1,7 @@
 """Tells which of the writes in a stack's history have brought something new."""
 
-from collections.abc import Iterable
-from typing import Final
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
@@ -11,20 +11,20 @@ from swarmlet.model.specs import ServiceSpec, decode_spec
 from swarmlet.model.stacks import Deployment, ServiceChange
 from swarmlet.model.volumes.writers import SHARES
 
+_T = TypeVar("_T")
+
 #: A restart writes the first, and the first deployment after an upgrade the others.
 _INCIDENTAL_LABELS: Final = frozenset({PROMOTE.name, DEPENDS_ON.name, SHARES.name})
 
 
 def make_a_difference(versions: Iterable[Deployment]) -> bool:
     """Whether these versions together have done more than start services and run jobs."""
-    before: dict[str, bytes] = {}
-    after: dict[str, bytes] = {}
+    changes: dict[str, list[ServiceChange]] = {}
     for version in versions:
         for name, change in version.changes.items():
             if not _is_for_one_off(version, name, change):
-                before.setdefault(name, change.before)
-                after[name] = change.after
-    return any(_settings(before[name]) != _settings(after[name]) for name in before)
+                changes.setdefault(name, []).append(change)
+    return any(map(_change_settings, changes.values()))
 
 
 def _is_for_one_off(version: Deployment, name: str, change: ServiceChange) -> bool:
@@ -33,9 +33,45 @@ def _is_for_one_off(version: Deployment, name: str, change: ServiceChange) -> bo
     return names_its_services and not change.before and name not in version.services
 
 
-def _settings(encoded: bytes) -> ServiceSpec | None:
-    spec = decode_spec(encoded)
-    return spec and without_incidentals(spec)
+def _change_settings(changes: Sequence[ServiceChange]) -> bool:
+    before = decode_spec(changes[0].before)
+    after = decode_spec(changes[-1].after)
+    if before is None or after is None:
+        return before != after
+    # Else a scaling between a version and its rollback would make the next rollback repeat that.
+    before = with_adjustments(before, changes, after)
+    return without_incidentals(before) != without_incidentals(after)
+
+
+def with_adjustments(
+    earlier: ServiceSpec, changes: Sequence[ServiceChange], present: ServiceSpec
+) -> ServiceSpec:
+    """The spec from before a service's ``changes``, with what was set by hand among or after them.
+
+    A setting keeps its present value, unless the changes themselves have left it with another.
+    """
+    template = replace(earlier.task_template, force_update=present.task_template.force_update)
+    writes = [(decode_spec(change.before), decode_spec(change.after)) for change in changes]
+    last = writes[-1][1]
+    if last is None:
+        return replace(earlier, task_template=template)
+
+    def merged(setting: Callable[[ServiceSpec], _T]) -> _T:
+        was_written = any(not (old and new) or setting(old) != setting(new) for old, new in writes)
+        return setting(earlier if was_written and setting(earlier) != setting(last) else present)
+
+    def merged_label(key: str) -> str | None:
+        return merged(lambda spec: spec.labels.get(key))
+
+    labels = {key: merged_label(key) for key in (*earlier.labels, *present.labels)}
+    return replace(
+        earlier,
+        task_template=template,
+        mode=merged(lambda spec: spec.mode),
+        update_config=merged(lambda spec: spec.update_config),
+        rollback_config=merged(lambda spec: spec.rollback_config),
+        labels={key: value for key, value in labels.items() if value is not None},
+    )
 
 
 def without_incidentals(spec: ServiceSpec) -> ServiceSpec:
