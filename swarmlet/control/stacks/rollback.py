@@ -70,6 +70,8 @@ class Step(NamedTuple):
     service: Service | None
     spec: ServiceSpec | None = None
     registry_auth: str = ""
+    #: The failed version whose spec it passes over, although the rollback returns to that spec.
+    passes_over: int = 0
 
     @property
     def restored(self) -> ServiceSpec | None:
@@ -112,9 +114,12 @@ def plan(
         if first == len(writes):
             continue
         is_named = not automatic and first and writes[first - 1][0].number == target
+        passes_over = 0
         while not is_named and (failed := _failed_write(writes, first)) is not None:
             first = failed
+            passes_over = writes[first][0].number
         step = _undoing_step(view, stack, name, [change for _, change in writes[first:]])
+        step = step._replace(passes_over=passes_over)
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)

@@ -26,6 +26,11 @@ def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step])
     for step in steps:
         if (spec := step.spec) is None:
             continue
+        if step.passes_over:
+            yield (
+                f"{step.name} gets its settings from before version {step.passes_over}, "
+                f"because those that it had in version {target} never worked"
+            )
         if step.action is Action.KEEP and "@" in spec.template.container.image:
             yield from _image_warnings(view, spec)
         elif step.restored:

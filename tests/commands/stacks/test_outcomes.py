@@ -594,8 +594,10 @@ def test_a_rollback_passes_over_a_crashing_image_whose_pause_a_scaling_has_ended
     shop.cluster.sleep(200)
     assert "UpdateStatus" not in shop.service("web")
     deploy("app:4", "app:3")
-    shop.run("stack rollback shop")
+    warned = shop.run("stack rollback shop").err
     assert shop.images() == {"web": "app:1", "api": "app:3"}
+    assert "shop_web gets its settings from before version 2, because those that it had" in warned
+    assert "shop_api gets" not in warned
 
 
 def test_a_service_that_has_never_worked_leaves_the_later_versions_to_return_to(shop):
