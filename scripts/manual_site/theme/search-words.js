@@ -63,7 +63,7 @@ const TRANSLATIONS = `
   env dotenv: environment variables
   configmap: config
   credential: secret, password
-  auth authentication login: login, password
+  auth authentication login: login, log in, password
   sso oauth oidc: single sign
   user account teammate coworker employee: colleague, user, client
   permission rbac: role, rights, access
@@ -89,6 +89,7 @@ const TRANSLATIONS = `
   single: one
   egress outbound: outgoing
   vanish disappear: disappear, lost
+  forgot forget: lost
   mute snooze: silence
   skip: exclude
   unsupported limitation: supported, never
