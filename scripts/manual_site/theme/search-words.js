@@ -25,6 +25,7 @@ const TRANSLATIONS = `
   container pod: task, service, container
   app application project: application, service, stack
   instance: replica, task
+  copies: replicas
   k8s k3s kubectl helm: kubernetes
   yaml yml manifest: compose file, stack file
   delete destroy erase rm: remove, delete
