@@ -123,22 +123,17 @@ def plan(
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)
-    first_undone = next((each for each in history if each.number > target), None)
-    changed = {step.name for step in steps}
-    steps += _untried_services(view, stack, changed, None if automatic else first_undone)
+    steps += _untried_services(view, stack, {step.name for step in steps})
     written = {step.name for step in steps}
     held = (service for service in held_for_job(view, stack) if service.spec.name not in written)
     return steps + [Step(service.spec.name, Action.KEEP, service, service.spec) for service in held]
 
 
-def _untried_services(
-    view: StoreView, stack: str, written: Container[str], first_undone: Deployment | None
-) -> list[Step]:
-    """A step for each service that has crashed before its proof, and whose version may be good.
+def _untried_services(view: StoreView, stack: str, written: Container[str]) -> list[Step]:
+    """A step for each service that has crashed before its proof, and whose version has not failed.
 
     Only the rollback shows which version is to blame. It would else succeed while the crashes last,
-    or leave the update of a good version paused. A failed version gets that test only if its user
-    returns to it, and the next one, ``first_undone``, had begun before the crashes did.
+    or leave the update of a good version paused.
     """
     steps = []
     for service in sorted(stack_services(view, stack), key=lambda each: each.spec.name):
@@ -148,14 +143,7 @@ def _untried_services(
             continue
         has_trouble = service.is_paused or any(each.streak for each in outcome.incidents)
         own = view.deployments.of_service(service) if has_trouble else None
-        if own is None:
-            continue
-        is_in_doubt = (
-            first_undone is not None
-            and first_undone.number == own.number + 1
-            and first_undone.began_at <= outcome.troubled_since
-        )
-        if own.state is not DeploymentState.FAILED or is_in_doubt:
+        if own is not None and own.state is not DeploymentState.FAILED:
             step = Step(name, Action.UPDATE, service, registry_auth=service.registry_auth)
             steps.append(_with_spec(step, service.spec))
     return steps

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.cases import few_of
-from tests.commands.outages import crash_after, take_down
+from tests.commands.outages import take_down
 from tests.commands.stacks.shop import Shop
 from tests.sim.cluster.engine import LISTENS_AFTER
 
@@ -129,39 +129,3 @@ def test_the_rollback_that_cures_a_service_does_not_blame_it_for_its_earlier_cra
     shop.cluster.sleep(6)
     shop.run("compose -p shop rollback -y")
     assert [state_of(shop, number) for number in (2, 3, 4)] == ["succeeded", "failed", "succeeded"]
-
-
-def deploy_without_depends_on(shop, web, db, status=0):
-    images = {"web": web, "db": db}
-    shop.write({"services": {k: {"image": v, "restart": "always"} for k, v in images.items()}})
-    shop.run("compose -p shop up --wait", status)
-
-
-@pytest.mark.parametrize(
-    ("cause", "status", "state"), [("db", 0, "succeeded"), ("web", 9, "failed")]
-)
-def test_a_rollback_to_a_blamed_version_shows_whether_the_next_one_was_the_cause(
-    cluster, cause, status, state
-):
-    shop = Shop(cluster)
-    for web, db in (("app:1", "app:1"), ("app:2", "app:1"), ("app:2", "app:3")):
-        deploy_without_depends_on(shop, web, db)
-    if cause == "web":
-        crash_after(cluster, "app:2", 20)
-    crash_web(shop, 150)
-    assert state_of(shop, 2) == "failed"
-    shop.run("compose -p shop rollback --to 2", status)
-    assert shop.images() == {"web": "app:2", "db": "app:1"}
-    assert verdict_on(shop, 4) == state
-    shop.run("status", status)
-
-
-def test_a_rollback_does_not_try_a_service_again_that_crashed_before_the_undone_version(cluster):
-    shop = Shop(cluster)
-    deploy_without_depends_on(shop, "app:1", "app:1")
-    deploy_without_depends_on(shop, "crashes:1", "app:1", 9)
-    cluster.sleep(30)
-    shop.run("service update -d --no-resolve-image --image app:3 shop_db")
-    cluster.sleep(30)
-    warned = shop.run("compose -p shop rollback --to 2").err
-    assert "shop_web has failed, and this rollback does not change it" in warned
