@@ -141,7 +141,7 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
     if dry or how["detach"]:
         app.note(f"{stack} {'would return' if dry else 'returns'} to version {target}; {limits}")
         return
-    outcome = follow(app, stack, plan.id, timeout=limit)
+    outcome = follow(app, stack, plan.id, timeout=limit, plan=None if how["with_data"] else plan)
     _print_returned_data(app, stack, outcome)
     if outcome.state in OPEN_STATES:
         app.note(f"{stack} returns to version {target} when its stopped services start; {limits}")
@@ -281,10 +281,18 @@ def _print_steps(
             show_fields(app, differences)
 
 
-def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -> DeploymentReport:
+def follow(
+    app: App,
+    stack: str,
+    deployment_id: str,
+    *,
+    timeout: float | None,
+    plan: RollbackPlan | None = None,
+) -> DeploymentReport:
     """Wait until a rollback has ended, and return its record. Raises DidNotConverge.
 
-    The record is still open if the rollback waits only for stopped services.
+    The record is still open if the rollback waits only for stopped services. Give its ``plan`` if
+    it may succeed without a change, and then leave the history.
     """
     start = app.monotonic()
     shown: set[str] = set()
@@ -293,7 +301,7 @@ def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -
     def ended() -> DeploymentReport | None:
         record = find_deployment(app, stack, deployment_id)
         if record is None:
-            return _outcome_without_record(app, stack)
+            return _outcome_without_record(app, stack, plan)
         if record.state not in OPEN_STATES:
             return record
         if record.awaits_start and record.state != DeploymentState.APPLYING:
@@ -326,12 +334,16 @@ def follow(app: App, stack: str, deployment_id: str, *, timeout: float | None) -
         raise
 
 
-def _outcome_without_record(app: App, stack: str) -> DeploymentReport:
-    """The outcome of a rollback that changed nothing, and has therefore left the history."""
+def _outcome_without_record(app: App, stack: str, plan: RollbackPlan | None) -> DeploymentReport:
+    """The outcome of a rollback that is not in the history. It has succeeded if nothing is left."""
     history = list_deployments(app, stack)
-    if history and history[0].state == DeploymentState.SUCCEEDED:
-        return DeploymentReport(state=DeploymentState.SUCCEEDED)
-    return DeploymentReport(state=DeploymentState.SUPERSEDED)
+    if plan and history and history[0].state == DeploymentState.SUCCEEDED:
+        # The record is also gone if the managers' disks were restored.
+        left = request(app, stack, plan.returns_to, dry_run=True)
+        if not any(map(_effect_of, left.steps)):
+            return DeploymentReport(state=DeploymentState.SUCCEEDED)
+    message = "this rollback is no longer in the stack's history"
+    return DeploymentReport(state=DeploymentState.SUPERSEDED, message=message)
 
 
 def _progress_line(record: DeploymentProgress) -> str:
