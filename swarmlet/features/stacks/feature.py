@@ -369,7 +369,8 @@ def _has_work(view: StoreView, stack: str, target: int, steps: Sequence[Step]) -
     last = view.deployments[stack][-1]
     # Else the command would report the earlier version while the next one is being written.
     is_leaving = last.state is DeploymentState.APPLYING and last.number != target
-    is_returning = last.state.is_open and last.returns_to == target
+    # Or the repetition of a failed rollback would succeed, although its services still crash.
+    is_returning = last.state is not DeploymentState.SUCCEEDED and last.returns_to == target
     changes = any(step.action not in _UNCHANGED for step in steps)
     return changes or is_leaving or is_returning or bool(held_for_job(view, stack))
 
