@@ -123,6 +123,9 @@ class VersionOutcome(_Record, frozen=True, kw_only=True):
     blamed_version: int = 0
     #: The version has been proven. It stays so, whatever happens to its tasks later.
     was_proven: bool = False
+    #: It has failed before its proof, and counts as one that never worked until a task has run for
+    #: this long; 0 if it has not. Like ``was_proven``, this outlasts scaling, stops and restarts.
+    run_to_outlast: int = 0
     #: Versions of the stack that began after this time cannot have caused its failure; 0 if it has
     #: had no trouble.
     troubled_since: Instant = Instant(0)

@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.objects import Service
 from swarmlet.model.outcomes import OutcomeState, VersionOutcome
+from swarmlet.model.specs import ServiceSpec, decode_spec, is_same_program
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import STALE, Outcome, PutOutcome
@@ -28,8 +29,34 @@ def is_known_to_fail(view: StoreView, service: Service) -> bool:
 
 
 def was_proven(view: StoreView, service: Service) -> bool:
-    outcome = _stored(view, service)
+    outcome = outcome_of_program(view, service)
     return outcome is not None and outcome.was_proven
+
+
+def has_never_worked(view: StoreView, service: Service) -> bool:
+    """Whether a service's program has failed before its proof, and has not held out since."""
+    outcome = outcome_of_program(view, service)
+    return outcome is not None and outcome.run_to_outlast > 0
+
+
+def outcome_of_program(view: StoreView, service: Service) -> VersionOutcome | None:
+    """The stored outcome, if the service has had only scaling, restarts and such since.
+
+    A version in between counts even if it was undone: it may have migrated the data.
+    """
+    outcome = view.outcomes.get(service.id)
+    if outcome is None or outcome.spec_version == service.spec_version:
+        return outcome
+    changes = (each for each in view.history(service.id) if each.version > outcome.spec_version)
+    earlier = [decode_spec(each.before or b"") for each in changes]
+    present = service.spec
+
+    def is_same(spec: ServiceSpec | None) -> bool:
+        if spec is None:
+            return False
+        return spec.ports == present.ports and is_same_program(spec.template, present.template)
+
+    return outcome if earlier and all(map(is_same, earlier)) else None
 
 
 def _stored(view: StoreView, service: Service) -> VersionOutcome | None:

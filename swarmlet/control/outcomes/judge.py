@@ -34,9 +34,10 @@ from swarmlet.model.service_health import (
     ServiceState,
     SlotProblemCause,
 )
-from swarmlet.model.specs import decode_spec, is_same_program, stack_of
+from swarmlet.model.specs import stack_of
 from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import Instant
+from swarmlet.state.outcomes import outcome_of_program
 from swarmlet.state.store import StoreView
 
 #: How often in a row a task's start must be refused. One attempt may fail for a port that is about
@@ -106,20 +107,12 @@ def _known_outcome(view: StoreView, service: Service) -> VersionOutcome:
         return new
     if stored.spec_version == service.spec_version:
         return stored
-    # Else a crash after a restart would count against the deployment that has brought the version.
-    was_proven = stored.was_proven and _was_only_adjusted(view, service, stored.spec_version)
-    return replace(new, version=stored.version, was_proven=was_proven)
-
-
-def _was_only_adjusted(view: StoreView, service: Service, since: int) -> bool:
-    """Whether a service has had only scaling, restarts and such since this spec version.
-
-    A version in between counts even if it was undone: it may have migrated the data.
-    """
-    changes = (each for each in view.history(service.id) if each.version > since)
-    earlier = [decode_spec(each.before or b"") for each in changes]
-    present = service.spec.template
-    return bool(earlier) and all(s and is_same_program(s.template, present) for s in earlier)
+    new = replace(new, version=stored.version)
+    if outcome_of_program(view, service) is None:
+        return new
+    # Else a crash after a restart would count against the deployment that has brought the version,
+    # and a scaling would hide its failure from a later rollback.
+    return replace(new, was_proven=stored.was_proven, run_to_outlast=stored.run_to_outlast)
 
 
 # --- failures -------------------------------------------------------------------------------------

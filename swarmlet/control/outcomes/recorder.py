@@ -13,9 +13,10 @@ from swarmlet.control.decision import (
     is_far_ahead,
 )
 from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
-from swarmlet.control.outcomes import incidents, proof
+from swarmlet.control.outcomes import incidents, proof, siblings, trial
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.model import capabilities
+from swarmlet.model.defaults import MONITOR
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.outcomes import OutcomeCause, OutcomeState, VersionOutcome
 from swarmlet.runtime.clock import SECOND, Instant
@@ -139,13 +140,39 @@ def _by_now(
         for incident in outcome.incidents
     )
     outcome = replace(outcome, incidents=tuple(filter(None, left)))
-    # One replica that runs does not prove a version by which another keeps crashing.
-    is_crashing = any(incident.streak for incident in outcome.incidents)
-    if outcome.state is not OutcomeState.SERVING or is_crashing:
+    run = _run_to_outlast(view, service, outcome, now, steady_since)
+    outcome = replace(outcome, run_to_outlast=run)
+    # One replica that runs does not prove a version by which another keeps crashing. Nor is one
+    # that has failed proven by being scaled to zero.
+    is_in_doubt = run or any(incident.streak for incident in outcome.incidents)
+    if outcome.state is not OutcomeState.SERVING or is_in_doubt:
         return outcome
     if not proof.has_proven_itself(view, service, now, steady_since):
         return outcome
     return replace(outcome, state=OutcomeState.PROVEN, was_proven=True)
+
+
+def _run_to_outlast(
+    view: StoreView, service: Service, outcome: VersionOutcome, now: Instant, steady_since: Instant
+) -> int:
+    """How long a task must run to clear a version that has failed before its proof; else 0.
+
+    To ask for the whole proof would spoil a good version for a minute after its database is mended.
+    """
+    period = outcome.run_to_outlast
+    if outcome.was_proven or not (period or outcome.state is OutcomeState.FAILED):
+        return 0
+
+    def clears_it(task: Task) -> bool:
+        if siblings.has_done_its_work(service, task):
+            return task.spec_version == service.spec_version
+        end = proof.end_of_run(view, task, period, steady_since) if task.is_active else None
+        return end is not None and proof.has_come(end, period, now)
+
+    if outcome.serves and any(map(clears_it, view.tasks_of_service(service.id))):
+        return 0
+    longest_run = max((incident.longest_run for incident in outcome.incidents), default=0)
+    return max(period, MONITOR, min(2 * longest_run, trial.FIRST_MINUTE))
 
 
 def _is_news(stored: VersionOutcome | None, outcome: VersionOutcome) -> bool:

@@ -72,6 +72,8 @@ class Step(NamedTuple):
     registry_auth: str = ""
     #: The failed version whose spec it passes over, although the rollback returns to that spec.
     passes_over: int = 0
+    #: It restores a spec that never worked, because its user has named the version that wrote it.
+    has_never_worked: bool = False
 
     @property
     def restored(self) -> ServiceSpec | None:
@@ -119,7 +121,8 @@ def plan(
             first = failed
             passes_over = writes[first][0].number
         step = _undoing_step(view, stack, name, [change for _, change in writes[first:]])
-        step = step._replace(passes_over=passes_over)
+        has_never_worked = _failed_write(writes, first) is not None
+        step = step._replace(passes_over=passes_over, has_never_worked=has_never_worked)
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)

@@ -31,6 +31,8 @@ def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step])
                 f"{step.name} gets its settings from before version {step.passes_over}, "
                 f"because those that it had in version {target} never worked"
             )
+        if step.has_never_worked:
+            yield f"the settings that {step.name} had in version {target} never worked"
         if step.action is Action.KEEP and "@" in spec.template.container.image:
             yield from _image_warnings(view, spec)
         elif step.restored:

@@ -1,14 +1,16 @@
-"""What was set by hand between two versions neither counts as a version, nor is rolled back."""
+"""Which settings a rollback brings back, whatever was done by hand between the versions."""
 
 import pytest
 
-from tests.commands.outages import crash_after
+from tests.commands.outages import crash_after, crash_for
+from tests.sim.cluster.laptop.blocking import wait
+from tests.sim.stories.test_old_disks import restore_disk
 
 ROLLBACK = "compose -p shop rollback"
 
 
-def deploy(shop, image, status=0):
-    shop.write({"services": {"web": {"image": image, "restart": "always"}}})
+def deploy(shop, image, status=0, **settings):
+    shop.write({"services": {"web": {"image": image, "restart": "always"} | settings}})
     shop.run("compose -p shop up --wait", status)
 
 
@@ -42,3 +44,108 @@ def test_a_file_that_undoes_a_version_and_a_scaling_has_the_earlier_settings_aga
     deploy(shop, "app:2")
     assert "back at version 1" in shop.run(ROLLBACK).err
     assert shop.running_images("web") == ["app:1"]
+
+
+def deploy_both(shop, web, db, status=0):
+    images = {"web": web, "db": db}
+    shop.write({"services": {k: {"image": v, "restart": "always"} for k, v in images.items()}})
+    shop.run("compose -p shop up --wait", status)
+
+
+def take(shop, steps):
+    for step in steps:
+        if isinstance(step, int):
+            shop.cluster.sleep(step)
+        else:
+            shop.run(step)
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [
+        ["service scale -d shop_web=3", 10],
+        ["service update -d --force shop_web", 10],
+        ["service scale -d shop_web=2", 40, "compose -p shop stop web"],
+        ["service scale -d shop_web=2", "service scale -d shop_web=0", 100],
+    ],
+    ids=["scaled", "restarted", "stopped", "scaled to zero"],
+)
+def test_no_adjustment_hides_from_a_rollback_that_an_image_never_worked(shop, steps):
+    deploy_both(shop, "app:1", "app:1")
+    crash_after(shop.cluster, "app:2", 30)
+    deploy_both(shop, "app:2", "app:1")
+    deploy_both(shop, "app:2", "app:3")
+    take(shop, [100, *steps])
+    deploy_both(shop, "app:4", "app:3")
+    assert "never worked" in shop.run(ROLLBACK).err
+    assert shop.images() == {"web": "app:1", "db": "app:3"}
+
+
+def test_a_restart_in_an_outage_does_not_make_a_rollback_pass_over_a_proven_image(shop):
+    deploy_both(shop, "app:1", "app:1")
+    deploy_both(shop, "app:2", "crashes:1", 9)
+    deploy_both(shop, "app:2", "app:3")
+    shop.cluster.sleep(100)
+    crash_after(shop.cluster, "app:2", 3)
+    take(shop, ["service update -d --force shop_web", 30])
+    assert shop.service("web")["UpdateStatus"]["State"] == "paused"
+    deploy_both(shop, "app:4", "app:3")
+    planned = shop.run(f"{ROLLBACK} --dry-run")
+    assert "would return to version 3" in planned.err
+    assert "app:4 → app:2" in planned.out
+
+
+def test_an_image_that_crashed_only_for_its_database_counts_as_good_within_seconds(shop):
+    deploy_both(shop, "app:1", "app:1")
+    crash_for(shop.cluster, "app:2", 60)
+    deploy_both(shop, "app:2", "app:4", 9)
+    shop.cluster.sleep(60)
+    shop.run("service update --force shop_web")
+    deploy_both(shop, "app:2", "app:3")
+    deploy_both(shop, "app:4", "app:3")
+    shop.run(ROLLBACK)
+    assert shop.images() == {"web": "app:2", "db": "app:3"}
+
+
+def test_a_rollback_warns_of_a_crashing_image_that_the_named_version_has_only_labelled(shop):
+    deploy(shop, "app:1")
+    crash_after(shop.cluster, "app:2", 40)
+    deploy(shop, "app:2")
+    deploy(shop, "app:2", deploy={"labels": {"owner": "ann"}})
+    shop.cluster.sleep(100)
+    deploy(shop, "app:4")
+    warned = shop.run(f"{ROLLBACK} --to 3").err
+    assert "the settings that shop_web had in version 3 never worked" in warned
+
+
+def test_the_repetition_of_a_failed_rollback_fails_while_the_crashes_go_on(shop):
+    goes_on = {"update_config": {"failure_action": "continue"}}
+    deploy(shop, "app:1", deploy=goes_on)
+    deploy(shop, "app:2", deploy=goes_on)
+    shop.engine.programs["app:1"] = "crashes"
+    for _ in range(2):
+        shop.run(f"{ROLLBACK} --to 1", 9)
+
+
+def test_a_rollback_that_a_restore_of_the_managers_has_lost_has_not_succeeded(shop):
+    deploy(shop, "app:1")
+    deploy(shop, "app:2")
+    shop.cluster.sleep(3)
+    manager = shop.cluster.machines["n1"]
+    earlier = manager.disk.image()
+    held = []
+
+    def hold_when_it_follows(command, request):
+        if "/deployments/" in request.path and not held:
+            held.append(request)
+            command.suspend()
+
+    command = shop.cluster.start(*ROLLBACK.split(), on_request=hold_when_it_follows)
+    shop.cluster.until(lambda: held)
+    wait(restore_disk, shop.cluster.world, manager, earlier)
+    manager.power_on()
+    shop.cluster.sleep(30)
+    command.resume()
+    result = shop.cluster.finish(command)
+    assert (result.status, shop.images()) == (9, {"web": "app:2"})
+    assert "no longer in the stack's history" in result.err
