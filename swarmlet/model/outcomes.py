@@ -123,9 +123,10 @@ class VersionOutcome(_Record, frozen=True, kw_only=True):
     blamed_version: int = 0
     #: The version has been proven. It stays so, whatever happens to its tasks later.
     was_proven: bool = False
-    #: It has failed before its proof, and counts as one that never worked until a task has run for
-    #: this long; 0 if it has not. Like ``was_proven``, this outlasts scaling, stops and restarts.
-    run_to_outlast: int = 0
+    #: After a failure before its proof, it counts as broken until a task has run for this long.
+    #: It is 0 once one has, and None without such a failure. Like ``was_proven``, this outlasts
+    #: scaling, stops and restarts.
+    run_to_outlast: int | None = None
     #: Versions of the stack that began after this time cannot have caused its failure; 0 if it has
     #: had no trouble.
     troubled_since: Instant = Instant(0)

@@ -33,10 +33,18 @@ def was_proven(view: StoreView, service: Service) -> bool:
     return outcome is not None and outcome.was_proven
 
 
+def is_judged(view: StoreView, service: Service) -> bool:
+    """Whether it is known how a service's program does, even if its update has not completed."""
+    outcome = outcome_of_program(view, service)
+    if outcome is not None and (outcome.was_proven or outcome.run_to_outlast is not None):
+        return True
+    return is_known_to_serve(view, service)
+
+
 def has_never_worked(view: StoreView, service: Service) -> bool:
     """Whether a service's program has failed before its proof, and has not held out since."""
     outcome = outcome_of_program(view, service)
-    return outcome is not None and outcome.run_to_outlast > 0
+    return outcome is not None and bool(outcome.run_to_outlast)
 
 
 def outcome_of_program(view: StoreView, service: Service) -> VersionOutcome | None:

@@ -140,13 +140,13 @@ def _latest_crashes(
         if incident is not None and task.status.state.ended:
             if task.id == incident.last.task_id or task.version < incident.last.index:
                 return
-        if _is_crash(service, task):
+        if is_crash(service, task):
             yield task
         elif task.running_at and incident is None and not service.spec.is_job:
             return
 
 
-def _is_crash(service: Service, task: Task) -> bool:
+def is_crash(service: Service, task: Task) -> bool:
     if not restart.ended_by_itself(task) or task.status.stopped_by_hand:
         return False
     if task.status.state is not TaskState.COMPLETE or trial.has_crashed(service.spec, task):

@@ -5,6 +5,7 @@ from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
+from swarmlet.control import restart
 from swarmlet.control.decision import (
     ALWAYS_STEADY,
     Decision,
@@ -13,7 +14,7 @@ from swarmlet.control.decision import (
     is_far_ahead,
 )
 from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
-from swarmlet.control.outcomes import incidents, proof, siblings, trial
+from swarmlet.control.outcomes import incidents, proof, trial
 from swarmlet.control.outcomes.judge import outcome_of
 from swarmlet.model import capabilities
 from swarmlet.model.defaults import MONITOR
@@ -149,30 +150,37 @@ def _by_now(
         return outcome
     if not proof.has_proven_itself(view, service, now, steady_since):
         return outcome
-    return replace(outcome, state=OutcomeState.PROVEN, was_proven=True)
+    return replace(outcome, state=OutcomeState.PROVEN, was_proven=True, run_to_outlast=None)
 
 
 def _run_to_outlast(
     view: StoreView, service: Service, outcome: VersionOutcome, now: Instant, steady_since: Instant
-) -> int:
-    """How long a task must run to clear a version that has failed before its proof; else 0.
+) -> int | None:
+    """How long a task must run to clear a version that has failed before its proof.
 
     To ask for the whole proof would spoil a good version for a minute after its database is mended.
     """
-    period = outcome.run_to_outlast
-    if outcome.was_proven or not (period or outcome.state is OutcomeState.FAILED):
-        return 0
+    if outcome.was_proven:
+        return None
+    if not outcome.run_to_outlast and outcome.state is not OutcomeState.FAILED:
+        return outcome.run_to_outlast
+    longest_run = max((incident.longest_run for incident in outcome.incidents), default=0)
+    period = max(outcome.run_to_outlast or 0, MONITOR, min(2 * longest_run, trial.FIRST_MINUTE))
 
-    def clears_it(task: Task) -> bool:
-        if siblings.has_done_its_work(service, task):
-            return task.spec_version == service.spec_version
-        end = proof.end_of_run(view, task, period, steady_since) if task.is_active else None
+    def has_held_out(task: Task) -> bool:
+        end = proof.end_of_run(view, task, period, steady_since) if task.serves else None
         return end is not None and proof.has_come(end, period, now)
 
-    if outcome.serves and any(map(clears_it, view.tasks_of_service(service.id))):
+    # A paused update may have left tasks of the version before it.
+    tasks = view.tasks_of_service(service.id)
+    own = [task for task in tasks if outcome.serves or task.spec_version == service.spec_version]
+    # A program that ends sooner by itself would never be cleared.
+    last = restart.newest_attempt(filter(restart.ended_by_itself, own))
+    if last and restart.has_succeeded(service.spec, last) and not incidents.is_crash(service, last):
         return 0
-    longest_run = max((incident.longest_run for incident in outcome.incidents), default=0)
-    return max(period, MONITOR, min(2 * longest_run, trial.FIRST_MINUTE))
+    # Nor does one replica that runs speak for another that keeps crashing.
+    is_crashing = not outcome.serves and any(incident.streak for incident in outcome.incidents)
+    return 0 if any(map(has_held_out, own)) and not is_crashing else period
 
 
 def _is_news(stored: VersionOutcome | None, outcome: VersionOutcome) -> bool:

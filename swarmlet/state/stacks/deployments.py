@@ -35,7 +35,7 @@ from swarmlet.state.commands import (
     SetDeploymentState,
 )
 from swarmlet.state.https.routes import as_format_reads, is_leftover, settle_routes
-from swarmlet.state.outcomes import has_never_worked, is_known_to_serve, was_proven
+from swarmlet.state.outcomes import has_never_worked, is_judged
 from swarmlet.state.plans import close_plan, running_plan
 from swarmlet.state.stacks import standing, standing_rules
 from swarmlet.state.stacks.origins import record_origins, with_inherited_origins
@@ -474,8 +474,7 @@ def _initial_change(store: Store, old: Service | None) -> ServiceChange:
     networks = (store.network(network.target) for network in old.spec.effective_networks)
     stopped_at = store.stopped.get(old.id) if store.effective_format >= formats.V0_6 else None
     is_unfinished = bool(old.update_status and old.update_status.state in _UNFINISHED_UPDATES)
-    # The update of a proven program is a restart, which says nothing about its settings.
-    is_untried = is_unfinished and not (is_known_to_serve(store, old) or was_proven(store, old))
+    is_untried = is_unfinished and not is_judged(store, old)
     return ServiceChange(
         networks={network.id: network.spec.name for network in networks if network},
         before=msgspec.msgpack.encode(old.spec),
