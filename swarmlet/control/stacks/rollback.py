@@ -72,7 +72,7 @@ class Step(NamedTuple):
     registry_auth: str = ""
     #: The failed version whose spec it passes over, although the rollback returns to that spec.
     passes_over: int = 0
-    #: It restores a spec that never worked, because its user has named the version that wrote it.
+    #: It restores a spec that never worked: its user has named it, or there is no earlier one.
     has_never_worked: bool = False
 
     @property
@@ -103,8 +103,8 @@ def plan(
     """Plan a rollback: a step for each service changed or stopped after version ``target``.
 
     Specs whose own update never ended are skipped: tasks of a still earlier spec serve there, and
-    must not be replaced by tasks that fail. Only a user who names the version that wrote such a
-    spec gets it; an ``automatic`` rollback never does, and it keeps the guards of routes.
+    must not be replaced by tasks that fail. Only a user who names the version that has failed
+    by such a spec gets it; an ``automatic`` rollback never does, and it keeps the guards of routes.
     """
     changes: dict[str, list[tuple[Deployment, ServiceChange]]] = {}
     for deployment in history:
@@ -115,14 +115,18 @@ def plan(
         first = sum(deployment.number <= target for deployment, _ in writes)
         if first == len(writes):
             continue
-        is_named = not automatic and first and writes[first - 1][0].number == target
         passes_over = 0
-        while not is_named and (failed := _failed_write(writes, first)) is not None:
+        while (failed := _failed_write(writes, first)) is not None:
+            version, change = writes[failed]
+            # The default target may be a version that has only scaled the program that has failed.
+            is_its_own = version.state is DeploymentState.FAILED or not _keeps_program(change)
+            is_named = not automatic and version.number == target and is_its_own
+            if is_named or not change.before:  # a new service has no earlier spec
+                break
             first = failed
-            passes_over = writes[first][0].number
+            passes_over = version.number
         step = _undoing_step(view, stack, name, [change for _, change in writes[first:]])
-        has_never_worked = _failed_write(writes, first) is not None
-        step = step._replace(passes_over=passes_over, has_never_worked=has_never_worked)
+        step = step._replace(passes_over=passes_over, has_never_worked=failed is not None)
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)
@@ -183,17 +187,16 @@ def _failed_write(writes: Sequence[tuple[Deployment, ServiceChange]], after: int
     later = writes[after][1]
     for index in reversed(range(after)):
         deployment, change = writes[index]
-        if _never_worked(deployment, change, later):
+        if later.was_updating and deployment.state is not DeploymentState.SUCCEEDED:
             return index
-        old, new = decode_spec(change.before), decode_spec(change.after)
-        if not (old and new and is_same_program(old.template, new.template)):
+        if not _keeps_program(change):
             break
     return None
 
 
-def _never_worked(deployment: Deployment, change: ServiceChange, later: ServiceChange) -> bool:
-    failed = deployment.state is not DeploymentState.SUCCEEDED
-    return failed and later.was_updating and bool(change.before)
+def _keeps_program(change: ServiceChange) -> bool:
+    old, new = decode_spec(change.before), decode_spec(change.after)
+    return old is not None and new is not None and is_same_program(old.template, new.template)
 
 
 def _undoing_step(view: StoreView, stack: str, name: str, undone: Sequence[ServiceChange]) -> Step:

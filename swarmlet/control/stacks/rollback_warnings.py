@@ -29,10 +29,10 @@ def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step])
         if step.passes_over:
             yield (
                 f"{step.name} gets its settings from before version {step.passes_over}, "
-                f"because those that it had in version {target} never worked"
+                f"because those that it had in version {target} did not work at their last try"
             )
         if step.has_never_worked:
-            yield f"the settings that {step.name} had in version {target} never worked"
+            yield f"{step.name} gets settings that did not work at their last try"
         if step.action is Action.KEEP and "@" in spec.template.container.image:
             yield from _image_warnings(view, spec)
         elif step.restored:

@@ -64,20 +64,21 @@ def take(shop, steps):
     "steps",
     [
         ["service scale -d shop_web=3", 10],
+        ["compose -p shop scale web=2"],
         ["service update -d --force shop_web", 10],
         ["service scale -d shop_web=2", 40, "compose -p shop stop web"],
         ["service scale -d shop_web=2", "service scale -d shop_web=0", 100],
     ],
-    ids=["scaled", "restarted", "stopped", "scaled to zero"],
+    ids=["scaled", "scaled in a version", "restarted", "stopped", "scaled to zero"],
 )
 def test_no_adjustment_hides_from_a_rollback_that_an_image_never_worked(shop, steps):
     deploy_both(shop, "app:1", "app:1")
-    crash_after(shop.cluster, "app:2", 30)
+    crash_after(shop.cluster, "app:2", 40)
     deploy_both(shop, "app:2", "app:1")
     deploy_both(shop, "app:2", "app:3")
     take(shop, [100, *steps])
     deploy_both(shop, "app:4", "app:3")
-    assert "never worked" in shop.run(ROLLBACK).err
+    assert "did not work at their last try" in shop.run(ROLLBACK).err
     assert shop.images() == {"web": "app:1", "db": "app:3"}
 
 
@@ -107,7 +108,7 @@ def test_an_image_that_crashed_only_for_its_database_counts_as_good_within_secon
     assert shop.images() == {"web": "app:2", "db": "app:3"}
 
 
-def test_a_rollback_warns_of_a_crashing_image_that_the_named_version_has_only_labelled(shop):
+def test_a_rollback_passes_over_a_crashing_image_that_the_named_version_has_only_labelled(shop):
     deploy(shop, "app:1")
     crash_after(shop.cluster, "app:2", 40)
     deploy(shop, "app:2")
@@ -115,7 +116,60 @@ def test_a_rollback_warns_of_a_crashing_image_that_the_named_version_has_only_la
     shop.cluster.sleep(100)
     deploy(shop, "app:4")
     warned = shop.run(f"{ROLLBACK} --to 3").err
-    assert "the settings that shop_web had in version 3 never worked" in warned
+    assert "shop_web gets its settings from before version 2" in warned
+    assert "version 2 had failed" in shop.run(f"{ROLLBACK} --to 2").err
+    assert shop.images() == {"web": "app:2"}
+
+
+def test_a_rollback_warns_if_a_service_has_no_settings_that_have_worked(shop):
+    crash_after(shop.cluster, "app:2", 40)
+    deploy_both(shop, "app:2", "app:1")
+    deploy_both(shop, "app:2", "app:3")
+    shop.cluster.sleep(200)
+    deploy_both(shop, "app:4", "app:3")
+    warned = shop.run(ROLLBACK).err
+    assert "shop_web gets settings that did not work at their last try" in warned
+
+
+@pytest.mark.parametrize("steps", [[], ["compose -p shop stop web"]], ids=["running", "stopped"])
+def test_a_rollback_keeps_an_image_that_has_run_well_since_its_update_paused(shop, steps):
+    deploy_both(shop, "app:1", "app:1")
+    deploy_both(shop, "app:2", "app:1")
+    shop.engine.end(shop.containers("web")[0]["Id"], 1)
+    shop.cluster.sleep(100)
+    assert shop.service("web")["UpdateStatus"]["State"] == "paused"
+    shop.write({"services": {"db": {"image": "app:3", "restart": "always"}}})
+    take(shop, ["compose -p shop up --wait", *steps])
+    deploy_both(shop, "app:4", "app:3")
+    shop.run(ROLLBACK)
+    assert shop.images() == {"web": "app:2", "db": "app:3"}
+
+
+def test_a_rollback_keeps_a_worker_that_has_come_to_end_each_short_run_well(shop):
+    def write(image, db):
+        goes_on = {"update_config": {"failure_action": "continue"}}
+        web = {"image": image, "restart": "always", "deploy": goes_on}
+        shop.write({"services": {"web": web, "db": {"image": db, "restart": "always"}}})
+
+    def end_runs(count, status):
+        for _ in range(count):
+            shop.cluster.until(lambda: shop.containers("web"))
+            shop.cluster.sleep(10)
+            shop.engine.end(shop.containers("web")[0]["Id"], status)
+
+    for image in ("app:1", "app:2"):
+        write(image, "app:1")
+        shop.run("compose -p shop up -d")
+    end_runs(9, 1)
+    assert shop.history()[0]["State"] == "failed"
+    end_runs(2, 0)
+    write("app:2", "app:3")
+    shop.run("compose -p shop up --wait db")
+    end_runs(1, 0)
+    write("app:4", "app:3")
+    shop.run("compose -p shop up --wait")
+    shop.run(ROLLBACK)
+    assert shop.images() == {"web": "app:2", "db": "app:3"}
 
 
 def test_the_repetition_of_a_failed_rollback_fails_while_the_crashes_go_on(shop):
