@@ -7,7 +7,7 @@ from swarmlet.control.stacks.rollback import Step
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
 from swarmlet.model.notices import texts_of
-from swarmlet.model.objects import Service
+from swarmlet.model.objects import THE_CLUSTER, Service
 from swarmlet.model.specs import ServiceSpec
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
@@ -26,13 +26,7 @@ def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step])
     for step in steps:
         if (spec := step.spec) is None:
             continue
-        if step.passes_over:
-            yield (
-                f"{step.name} gets its settings from before version {step.passes_over}, "
-                f"because those that it had in version {target} did not work at their last try"
-            )
-        if step.has_never_worked:
-            yield f"{step.name} gets settings that did not work at their last try"
+        yield from _about_failed_settings(view, stack, target, step)
         if step.action is Action.KEEP and "@" in spec.template.container.image:
             yield from _image_warnings(view, spec)
         elif step.restored:
@@ -43,6 +37,19 @@ def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step])
             elif _may_leave_data(view, spec):
                 yield f"{step.name} has no volume policy: it may start on a node without its data"
     yield from _lasting_failures(view, stack, steps)
+
+
+def _about_failed_settings(view: StoreView, stack: str, target: int, step: Step) -> Iterator[str]:
+    failure = f"those that it had in version {target} had failed or not come up"
+    last = view.deployments[stack][-1]
+    # The command of an atomic deployment prints these warnings after the cluster's rollback.
+    has_returned = last.author == THE_CLUSTER and last.returns_to == target
+    if step.passes_over:
+        yield f"{step.name} gets its settings from before version {step.passes_over}: {failure}"
+    elif step.has_never_worked and step.restored and has_returned:
+        yield f"the automatic rollback has given {step.name} earlier settings: {failure}"
+    elif step.has_never_worked:
+        yield f"{step.name} gets settings that had failed or not come up"
 
 
 def _lasting_failures(view: StoreView, stack: str, steps: Sequence[Step]) -> Iterator[str]:

@@ -596,7 +596,7 @@ def test_a_rollback_passes_over_a_crashing_image_whose_pause_a_scaling_has_ended
     deploy("app:4", "app:3")
     warned = shop.run("stack rollback shop").err
     assert shop.images() == {"web": "app:1", "api": "app:3"}
-    assert "shop_web gets its settings from before version 2, because those that it had" in warned
+    assert "shop_web gets its settings from before version 2: those that it had" in warned
     assert "shop_api gets" not in warned
 
 

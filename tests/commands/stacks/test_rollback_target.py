@@ -78,7 +78,7 @@ def test_no_adjustment_hides_from_a_rollback_that_an_image_never_worked(shop, st
     deploy_both(shop, "app:2", "app:3")
     take(shop, [100, *steps])
     deploy_both(shop, "app:4", "app:3")
-    assert "did not work at their last try" in shop.run(ROLLBACK).err
+    assert "shop_web gets its settings from before version 2" in shop.run(ROLLBACK).err
     assert shop.images() == {"web": "app:1", "db": "app:3"}
 
 
@@ -121,6 +121,16 @@ def test_a_rollback_passes_over_a_crashing_image_that_the_named_version_has_only
     assert shop.images() == {"web": "app:2"}
 
 
+def test_an_atomic_deployment_says_which_service_its_rollback_has_taken_further_back(shop):
+    deploy(shop, "app:1")
+    deploy(shop, "crashes:1", 9)
+    shop.write({"services": {"web": {"image": "unstartable:1"}}, "x-swarmlet": {"atomic": True}})
+    warned = shop.run("compose -p shop up --wait", 9).err
+    assert shop.images() == {"web": "app:1"}
+    assert "the automatic rollback has given shop_web earlier settings" in warned
+    assert "shop_web gets" not in warned
+
+
 def test_a_rollback_warns_if_a_service_has_no_settings_that_have_worked(shop):
     crash_after(shop.cluster, "app:2", 40)
     deploy_both(shop, "app:2", "app:1")
@@ -128,7 +138,7 @@ def test_a_rollback_warns_if_a_service_has_no_settings_that_have_worked(shop):
     shop.cluster.sleep(200)
     deploy_both(shop, "app:4", "app:3")
     warned = shop.run(ROLLBACK).err
-    assert "shop_web gets settings that did not work at their last try" in warned
+    assert "shop_web gets settings that had failed or not come up" in warned
 
 
 @pytest.mark.parametrize("steps", [[], ["compose -p shop stop web"]], ids=["running", "stopped"])
