@@ -12,6 +12,7 @@ from swarmlet.control.autoscaling.edits import initial_spec, keep_replicas
 from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.images.logins import login_for
 from swarmlet.control.stacks.running import running_stack
+from swarmlet.control.stacks.verdict import is_new_version
 from swarmlet.control.volumes.other_writers import rollback_holder
 from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.model.api.plan_routes import StepRequest
@@ -119,7 +120,7 @@ def plan(
         while (failed := _failed_write(writes, first)) is not None:
             version, change = writes[failed]
             # The default target may be a version that has only scaled the program that has failed.
-            is_its_own = version.state is DeploymentState.FAILED or not _keeps_program(change)
+            is_its_own = version.state is DeploymentState.FAILED or is_new_version(change)
             is_named = not automatic and version.number == target and is_its_own
             if is_named or not change.before:  # a new service has no earlier spec
                 break
