@@ -34,7 +34,7 @@ def was_proven(view: StoreView, service: Service) -> bool:
 
 
 def is_judged(view: StoreView, service: Service) -> bool:
-    """Whether it is known how a service's program does, even if its update has not completed."""
+    """Whether a service's version serves, was proven or has failed, even during its update."""
     outcome = outcome_of_program(view, service)
     if outcome is not None and (outcome.was_proven or outcome.run_to_outlast is not None):
         return True
@@ -42,7 +42,7 @@ def is_judged(view: StoreView, service: Service) -> bool:
 
 
 def has_never_worked(view: StoreView, service: Service) -> bool:
-    """Whether a service's program has failed before its proof, and has not held out since."""
+    """Whether a service's version failed before it was proven, and has not run well since."""
     outcome = outcome_of_program(view, service)
     return outcome is not None and bool(outcome.run_to_outlast)
 

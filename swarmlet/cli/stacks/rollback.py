@@ -291,8 +291,8 @@ def follow(
 ) -> DeploymentReport:
     """Wait until a rollback has ended, and return its record. Raises DidNotConverge.
 
-    The record is still open if the rollback waits only for stopped services. Give its ``plan`` if
-    it may succeed without a change, and then leave the history.
+    The record is still open if the rollback waits only for stopped services. A rollback that
+    changes nothing is deleted from the history; only with its ``plan`` can that count as a success.
     """
     start = app.monotonic()
     shown: set[str] = set()
@@ -335,7 +335,7 @@ def follow(
 
 
 def _outcome_without_record(app: App, stack: str, plan: RollbackPlan | None) -> DeploymentReport:
-    """The outcome of a rollback that is not in the history. It has succeeded if nothing is left."""
+    """The outcome of a rollback without a record: a success only if a dry run has no work."""
     history = list_deployments(app, stack)
     if plan and history and history[0].state == DeploymentState.SUCCEEDED:
         # The record is also gone if the managers' disks were restored.

@@ -71,7 +71,7 @@ class Step(NamedTuple):
     service: Service | None
     spec: ServiceSpec | None = None
     registry_auth: str = ""
-    #: The failed version whose spec it passes over, although the rollback returns to that spec.
+    #: The failed version whose spec is skipped in favour of an earlier one; 0 for none.
     passes_over: int = 0
     #: It restores a spec that never worked: its user has named it, or there is no earlier one.
     has_never_worked: bool = False
@@ -201,7 +201,7 @@ def _keeps_program(change: ServiceChange) -> bool:
 
 
 def _undoing_step(view: StoreView, stack: str, name: str, undone: Sequence[ServiceChange]) -> Step:
-    """The step that undoes these changes of a service, of which the oldest comes first."""
+    """The step that undoes a service's changes. ``undone`` lists them, the oldest first."""
     first = undone[0]
     service = view.service_by_name(name)
     spec = decode_spec(first.before)
@@ -275,7 +275,7 @@ def notes(view: StoreView, service: Service) -> Iterator[str]:
 
 
 def _adjusted(spec: ServiceSpec, undone: Sequence[ServiceChange], service: Service) -> ServiceSpec:
-    """The spec to roll back to, with the changes by hand. An autoscaler's replicas are none."""
+    """The spec to roll back to. It keeps manual settings, but not an autoscaler's replica count."""
     adjusted = with_adjustments(spec, undone, service.spec)
     return replace(adjusted, mode=spec.mode) if scaling_policy(service.spec) else adjusted
 

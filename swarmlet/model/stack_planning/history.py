@@ -24,7 +24,7 @@ def make_a_difference(versions: Iterable[Deployment]) -> bool:
         for name, change in version.changes.items():
             if not _is_for_one_off(version, name, change):
                 changes.setdefault(name, []).append(change)
-    return any(map(_change_settings, changes.values()))
+    return any(map(_leave_other_settings, changes.values()))
 
 
 def _is_for_one_off(version: Deployment, name: str, change: ServiceChange) -> bool:
@@ -33,7 +33,7 @@ def _is_for_one_off(version: Deployment, name: str, change: ServiceChange) -> bo
     return names_its_services and not change.before and name not in version.services
 
 
-def _change_settings(changes: Sequence[ServiceChange]) -> bool:
+def _leave_other_settings(changes: Sequence[ServiceChange]) -> bool:
     before = decode_spec(changes[0].before)
     after = decode_spec(changes[-1].after)
     if before is None or after is None:
@@ -46,9 +46,9 @@ def _change_settings(changes: Sequence[ServiceChange]) -> bool:
 def with_adjustments(
     earlier: ServiceSpec, changes: Sequence[ServiceChange], present: ServiceSpec
 ) -> ServiceSpec:
-    """The spec from before a service's ``changes``, with what was set by hand among or after them.
+    """A service's earlier spec, with the replicas, labels and update settings set by hand since.
 
-    A setting keeps its present value, unless the changes themselves have left it with another.
+    A setting goes back to its ``earlier`` value only if the deployments' ``changes`` changed it.
     """
     template = replace(earlier.task_template, force_update=present.task_template.force_update)
     writes = [(decode_spec(change.before), decode_spec(change.after)) for change in changes]

@@ -27,7 +27,7 @@ def test_a_second_rollback_goes_further_back_although_somebody_has_scaled(shop, 
     assert shop.running_images("web") == ["app:1"] * 3
 
 
-def test_a_rollback_keeps_a_scaling_between_the_versions_that_it_undoes(shop):
+def test_a_rollback_over_two_versions_keeps_the_replica_count_set_between_them(shop):
     deploy(shop, "app:1")
     deploy(shop, "app:2")
     shop.run("service scale -d shop_web=3")
@@ -36,7 +36,7 @@ def test_a_rollback_keeps_a_scaling_between_the_versions_that_it_undoes(shop):
     assert shop.running_images("web") == ["app:1"] * 3
 
 
-def test_a_file_that_undoes_a_version_and_a_scaling_has_the_earlier_settings_again(shop):
+def test_a_rollback_after_a_reverted_file_goes_back_past_the_identical_version(shop):
     deploy(shop, "app:1")
     deploy(shop, "app:2")
     deploy(shop, "crashes:1", 9)
@@ -71,7 +71,7 @@ def take(shop, steps):
     ],
     ids=["scaled", "scaled in a version", "restarted", "stopped", "scaled to zero"],
 )
-def test_no_adjustment_hides_from_a_rollback_that_an_image_never_worked(shop, steps):
+def test_a_rollback_skips_a_crashing_image_even_after_a_scaling_stop_or_restart(shop, steps):
     deploy_both(shop, "app:1", "app:1")
     crash_after(shop.cluster, "app:2", 40)
     deploy_both(shop, "app:2", "app:1")
@@ -82,7 +82,7 @@ def test_no_adjustment_hides_from_a_rollback_that_an_image_never_worked(shop, st
     assert shop.images() == {"web": "app:1", "db": "app:3"}
 
 
-def test_a_restart_in_an_outage_does_not_make_a_rollback_pass_over_a_proven_image(shop):
+def test_a_rollback_restores_a_proven_image_even_if_its_last_restart_failed(shop):
     deploy_both(shop, "app:1", "app:1")
     deploy_both(shop, "app:2", "crashes:1", 9)
     deploy_both(shop, "app:2", "app:3")
@@ -96,7 +96,7 @@ def test_a_restart_in_an_outage_does_not_make_a_rollback_pass_over_a_proven_imag
     assert "app:4 → app:2" in planned.out
 
 
-def test_an_image_that_crashed_only_for_its_database_counts_as_good_within_seconds(shop):
+def test_a_rollback_restores_an_image_that_crashed_at_first_and_has_just_recovered(shop):
     deploy_both(shop, "app:1", "app:1")
     crash_for(shop.cluster, "app:2", 60)
     deploy_both(shop, "app:2", "app:4", 9)
@@ -142,7 +142,7 @@ def test_a_rollback_warns_if_a_service_has_no_settings_that_have_worked(shop):
 
 
 @pytest.mark.parametrize("steps", [[], ["compose -p shop stop web"]], ids=["running", "stopped"])
-def test_a_rollback_keeps_an_image_that_has_run_well_since_its_update_paused(shop, steps):
+def test_a_rollback_restores_an_image_that_has_run_well_since_its_update_paused(shop, steps):
     deploy_both(shop, "app:1", "app:1")
     deploy_both(shop, "app:2", "app:1")
     shop.engine.end(shop.containers("web")[0]["Id"], 1)
@@ -155,7 +155,7 @@ def test_a_rollback_keeps_an_image_that_has_run_well_since_its_update_paused(sho
     assert shop.images() == {"web": "app:2", "db": "app:3"}
 
 
-def test_a_rollback_keeps_a_worker_that_has_come_to_end_each_short_run_well(shop):
+def test_a_rollback_restores_a_worker_that_failed_at_first_and_now_exits_with_0(shop):
     def write(image, db):
         goes_on = {"update_config": {"failure_action": "continue"}}
         web = {"image": image, "restart": "always", "deploy": goes_on}
@@ -191,7 +191,7 @@ def test_the_repetition_of_a_failed_rollback_fails_while_the_crashes_go_on(shop)
         shop.run(f"{ROLLBACK} --to 1", 9)
 
 
-def test_a_rollback_that_a_restore_of_the_managers_has_lost_has_not_succeeded(shop):
+def test_a_rollback_fails_if_the_managers_disk_is_restored_while_it_runs(shop):
     deploy(shop, "app:1")
     deploy(shop, "app:2")
     shop.cluster.sleep(3)
