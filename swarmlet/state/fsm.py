@@ -526,7 +526,7 @@ def _delete_service(store: Store, command: commands.DeleteService, now: Instant)
     routes.assign_routes(store, old, ())
     deployments.record_write(store, command, old, None)
     removed_services.record_removal(store, old.spec)
-    store.delete(store.stopped, old.id)  # only now, since the stack's history records the stop
+    store.forget_service(old.id)
     _refresh_groups(store, now, old)
     tasks = store.tasks_of_service(command.id)
     if store.effective_format >= formats.V0_2 and tasks:

@@ -648,15 +648,13 @@ class Store(StoreView):
             self.change.services.update(labelled)
 
     def delete_service(self, service_id: str) -> None:
-        """Remove a service with its history. Its tasks stay, and so does the time of its stop."""
+        """Remove a service. Its tasks stay, and so does what :meth:`forget_service` deletes."""
         old = self._services.pop(service_id)
-        self.delete(self.histories, service_id)
         self.delete(self.schedules, service_id)
         self.delete(self.listened, service_id)
         self.delete(self.exclusive_ports, service_id)
         self.delete(self.confined, service_id)
         self.delete(self.held_for_jobs, service_id)
-        self.delete(self.outcomes, service_id)
         self._index_cronjob_tool(service_id, is_tool=False)
         self.record_write(old, None)
         self.service_names.release(old.spec.name)
@@ -667,6 +665,12 @@ class Store(StoreView):
         for container in self.attached_containers():
             if container.one_off and container.one_off.service_id == service_id:
                 self.delete_container(container.id)
+
+    def forget_service(self, service_id: str) -> None:
+        """Delete what the history of a removed service's stack has had to read first."""
+        self.delete(self.histories, service_id)
+        self.delete(self.outcomes, service_id)
+        self.delete(self.stopped, service_id)
 
     def _unindex_service(self, old: Service, *, retained: tuple[Attachment, ...] = ()) -> None:
         _discard(self._sidecars, main_name(old.spec), old.id)
