@@ -123,10 +123,12 @@ class VersionOutcome(_Record, frozen=True, kw_only=True):
     blamed_version: int = 0
     #: The version has been proven. It stays so, whatever happens to its tasks later.
     was_proven: bool = False
-    #: After a failure before its proof, it counts as broken until a task has run for this long.
-    #: It is 0 once one has, and None without such a failure. Like ``was_proven``, this outlasts
+    #: The version has failed before its proof. Like the fields above and below, this outlasts
     #: scaling, stops and restarts.
-    run_to_outlast: int | None = None
+    has_failed: bool = False
+    #: After a failure or a crash before its proof, even one with an excuse, it is in doubt until a
+    #: task has run for this long. Then this is 0 again.
+    run_to_outlast: int = 0
     #: Versions of the stack that began after this time cannot have caused its failure; 0 if it has
     #: had no trouble.
     troubled_since: Instant = Instant(0)
@@ -137,6 +139,11 @@ class VersionOutcome(_Record, frozen=True, kw_only=True):
     @property
     def serves(self) -> bool:
         return self.state in {OutcomeState.SERVING, OutcomeState.PROVEN}
+
+    @property
+    def has_early_crashes(self) -> bool:
+        """Whether a replica has crashed in its first minute, and has not run for one since."""
+        return any(incident.streak for incident in self.incidents)
 
     def incident_in(self, slot_key: tuple[str, int, str]) -> Incident | None:
         _, slot, node_id = slot_key

@@ -572,6 +572,11 @@ def is_same_program(old: TaskSpec, new: TaskSpec) -> bool:
     return replace(old, force_update=new.force_update) == new
 
 
+def program_of(spec: ServiceSpec | None) -> object:
+    """What a proof or a failure belongs to. Scaling, labels and forced restarts leave it equal."""
+    return (replace(spec.template, force_update=0), spec.ports) if spec else None
+
+
 def stack_of(spec: ServiceSpec | None) -> str:
     """The name of a service's stack; "" if it belongs to none."""
     return spec.labels.get(STACK_LABEL, "") if spec else ""

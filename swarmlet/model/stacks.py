@@ -31,6 +31,8 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     networks: dict[str, str] = {}
     #: When the service was stopped, if the deployment found it so; else 0. Since format 10.
     stopped_at: Instant = Instant(0)
+    #: :attr:`.VersionOutcome.run_to_outlast` of ``before``, when it was replaced. Since format 11.
+    run_to_outlast: int = 0
 
 
 def edit_encoded(edit: Callable[[ServiceSpec], ServiceSpec], encoded: bytes) -> bytes:

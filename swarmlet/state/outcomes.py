@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from swarmlet.model.objects import Service
 from swarmlet.model.outcomes import OutcomeState, VersionOutcome
-from swarmlet.model.specs import ServiceSpec, decode_spec, is_same_program
+from swarmlet.model.specs import decode_spec, program_of
 from swarmlet.runtime.clock import Instant
 from swarmlet.state import formats
 from swarmlet.state.commands import STALE, Outcome, PutOutcome
@@ -36,7 +36,7 @@ def was_proven(view: StoreView, service: Service) -> bool:
 def is_judged(view: StoreView, service: Service) -> bool:
     """Whether a service's version serves, was proven or has failed, even during its update."""
     outcome = outcome_of_program(view, service)
-    if outcome is not None and (outcome.was_proven or outcome.run_to_outlast is not None):
+    if outcome is not None and (outcome.was_proven or outcome.has_failed):
         return True
     return is_known_to_serve(view, service)
 
@@ -44,7 +44,13 @@ def is_judged(view: StoreView, service: Service) -> bool:
 def has_never_worked(view: StoreView, service: Service) -> bool:
     """Whether a service's version failed before it was proven, and has not run well since."""
     outcome = outcome_of_program(view, service)
-    return outcome is not None and bool(outcome.run_to_outlast)
+    return outcome is not None and outcome.has_failed and bool(outcome.run_to_outlast)
+
+
+def run_to_outlast(view: StoreView, service: Service) -> int:
+    """How long a task must run to clear a service's settings of their crashes; 0 if they are."""
+    outcome = outcome_of_program(view, service)
+    return outcome.run_to_outlast if outcome else view.deployments.run_to_outlast(service.spec)
 
 
 def outcome_of_program(view: StoreView, service: Service) -> VersionOutcome | None:
@@ -56,15 +62,9 @@ def outcome_of_program(view: StoreView, service: Service) -> VersionOutcome | No
     if outcome is None or outcome.spec_version == service.spec_version:
         return outcome
     changes = (each for each in view.history(service.id) if each.version > outcome.spec_version)
-    earlier = [decode_spec(each.before or b"") for each in changes]
-    present = service.spec
-
-    def is_same(spec: ServiceSpec | None) -> bool:
-        if spec is None:
-            return False
-        return spec.ports == present.ports and is_same_program(spec.template, present.template)
-
-    return outcome if earlier and all(map(is_same, earlier)) else None
+    earlier = [program_of(decode_spec(each.before or b"")) for each in changes]
+    present = program_of(service.spec)
+    return outcome if earlier and all(program == present for program in earlier) else None
 
 
 def _stored(view: StoreView, service: Service) -> VersionOutcome | None:

@@ -3,15 +3,14 @@
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from msgspec.structs import replace
-
 from swarmlet.model.objects import Service
-from swarmlet.model.specs import ServiceSpec, decode_spec, stack_of
+from swarmlet.model.specs import ServiceSpec, decode_spec, program_of, stack_of
 from swarmlet.model.stacks import Deployment, ServiceChange
 from swarmlet.runtime.clock import SECOND
 from swarmlet.state.tables import KeyedTable
 
 #: Tasks that a restart brings within this time after a version's end are still that version's.
+#: The lack of a proof cannot replace this limit: a worker that ends after each batch never has one.
 _RESTARTS_BELONG: Final = 60 * SECOND
 
 _SpecPart = Callable[[ServiceSpec | None], object]
@@ -26,8 +25,8 @@ class HistoryTable(KeyedTable[tuple[Deployment, ...]]):
     def of_service(self, service: Service) -> Deployment | None:
         """The stack's version that deployed what a service runs now; None if none did."""
         # Else a restart right after a deployment would save a bad version from its verdict.
-        brought = self._last_to_change(service, _program_of)
-        if brought and _has_written(brought, service, _program_of):
+        brought = self._last_to_change(service, program_of)
+        if brought and _has_written(brought, service, program_of):
             status = service.update_status
             restarted_at = status.started_at if status else service.updated_at
             if brought.state.is_open or restarted_at < brought.ended_at + _RESTARTS_BELONG:
@@ -39,6 +38,16 @@ class HistoryTable(KeyedTable[tuple[Deployment, ...]]):
     def last_to_replace_tasks(self, service: Service) -> Deployment | None:
         """The newest version that has created a service, or has asked for other tasks of it."""
         return self._last_to_change(service, _tasks_of)
+
+    def run_to_outlast(self, spec: ServiceSpec) -> int:
+        """:attr:`.ServiceChange.run_to_outlast` of the last write that replaced these settings."""
+        history = reversed(self.get(stack_of(spec), ()))
+        changes = [each.changes[spec.name] for each in history if spec.name in each.changes]
+        if not any(change.run_to_outlast for change in changes):
+            return 0  # spares most services the decoding of their history
+        program = program_of(spec)
+        same = (change for change in changes if program_of(decode_spec(change.before)) == program)
+        return next(same, ServiceChange()).run_to_outlast
 
     def _last_to_change(self, service: Service, part: _SpecPart) -> Deployment | None:
         for version in reversed(self.get(stack_of(service.spec), ())):
@@ -59,10 +68,6 @@ class HistoryTable(KeyedTable[tuple[Deployment, ...]]):
 
 def _tasks_of(spec: ServiceSpec | None) -> object:
     return (spec.template, spec.ports) if spec else None
-
-
-def _program_of(spec: ServiceSpec | None) -> object:
-    return (replace(spec.template, force_update=0), spec.ports) if spec else None
 
 
 def _has_written(version: Deployment, service: Service, part: _SpecPart) -> bool:

@@ -86,6 +86,11 @@ def time_to_recover(incident: Incident) -> int:
     return max(trial.FIRST_MINUTE, 2 * incident.longest_run)
 
 
+def time_to_outlast(run: int) -> int:
+    """How long a task must run to count as better than one that has crashed after this ``run``."""
+    return max(MONITOR, min(2 * run, trial.FIRST_MINUTE))
+
+
 def slot_of(service: Service, incident: Incident) -> SlotKey:
     return (service.id, incident.slot, incident.node_id)
 

@@ -37,7 +37,7 @@ from swarmlet.model.service_health import (
 from swarmlet.model.specs import stack_of
 from swarmlet.model.update_states import UpdateState
 from swarmlet.runtime.clock import Instant
-from swarmlet.state.outcomes import outcome_of_program
+from swarmlet.state.outcomes import outcome_of_program, run_to_outlast
 from swarmlet.state.store import StoreView
 
 #: How often in a row a task's start must be refused. One attempt may fail for a port that is about
@@ -101,18 +101,20 @@ def outcome_of(
 
 def _known_outcome(view: StoreView, service: Service) -> VersionOutcome:
     """The stored outcome of the present version, or the one with which a version begins."""
-    new = VersionOutcome(spec_version=service.spec_version, state=OutcomeState.PENDING)
     stored = view.outcomes.get(service.id)
-    if stored is None:
-        return new
-    if stored.spec_version == service.spec_version:
+    if stored is not None and stored.spec_version == service.spec_version:
         return stored
-    new = replace(new, version=stored.version)
-    if outcome_of_program(view, service) is None:
-        return new
     # Else a crash after a restart would count against the deployment that has brought the version,
     # and a scaling would hide its failure from a later rollback.
-    return replace(new, was_proven=stored.was_proven, run_to_outlast=stored.run_to_outlast)
+    earlier = outcome_of_program(view, service)
+    return VersionOutcome(
+        version=stored.version if stored else 0,
+        spec_version=service.spec_version,
+        state=OutcomeState.PENDING,
+        was_proven=earlier is not None and earlier.was_proven,
+        has_failed=earlier is not None and earlier.has_failed,
+        run_to_outlast=run_to_outlast(view, service),
+    )
 
 
 # --- failures -------------------------------------------------------------------------------------

@@ -14,10 +14,10 @@ from swarmlet.control.decision import (
     is_far_ahead,
 )
 from swarmlet.control.health import ServiceHealth, Steps, evaluate_health
-from swarmlet.control.outcomes import incidents, proof, trial
+from swarmlet.control.outcomes import incidents, proof
 from swarmlet.control.outcomes.judge import outcome_of
+from swarmlet.control.task_template import TaskTemplate
 from swarmlet.model import capabilities
-from swarmlet.model.defaults import MONITOR
 from swarmlet.model.objects import Service, Task, TaskState
 from swarmlet.model.outcomes import OutcomeCause, OutcomeState, VersionOutcome
 from swarmlet.runtime.clock import SECOND, Instant
@@ -95,7 +95,7 @@ class OutcomeRecorder:
             # What has changed between the steps of an examination may have been missed.
             may_be_outdated = was_begun and (is_news or not outcome.serves)
             # An incident that has just ended counts too, or its failure would stay stored.
-            if judged.incidents or outcome.state is OutcomeState.SERVING or may_be_outdated:
+            if judged.incidents or _changes_with_time(outcome) or may_be_outdated:
                 wakeups[service_id] = Instant(now + LOOK_AGAIN)
         return replace(build_decision(commands, wakeups), deferred=frozenset(deferred))
 
@@ -132,6 +132,12 @@ def _only_gets_ready(view: StoreView, task: Task) -> bool:
     return not stored.incidents and (is_outdated or stored.cause is OutcomeCause.STARTING)
 
 
+def _changes_with_time(outcome: VersionOutcome) -> bool:
+    """Whether a running task may yet prove a version, or clear it while others find no node."""
+    may_be_cleared = outcome.cause is OutcomeCause.NO_PLACE and bool(outcome.run_to_outlast)
+    return outcome.state is OutcomeState.SERVING or may_be_cleared
+
+
 def _by_now(
     view: StoreView, service: Service, outcome: VersionOutcome, now: Instant, steady_since: Instant
 ) -> VersionOutcome:
@@ -141,45 +147,50 @@ def _by_now(
         for incident in outcome.incidents
     )
     outcome = replace(outcome, incidents=tuple(filter(None, left)))
-    run = _run_to_outlast(view, service, outcome, now, steady_since)
-    outcome = replace(outcome, run_to_outlast=run)
+    if outcome.was_proven:
+        return replace(outcome, run_to_outlast=0)
+    outcome = replace(
+        outcome,
+        has_failed=outcome.has_failed or outcome.state is OutcomeState.FAILED,
+        run_to_outlast=_run_to_outlast(view, service, outcome, now, steady_since),
+    )
     # One replica that runs does not prove a version by which another keeps crashing. Nor is one
-    # that has failed proven by being scaled to zero.
-    is_in_doubt = run or any(incident.streak for incident in outcome.incidents)
+    # that has crashed proven by being scaled to zero.
+    is_in_doubt = outcome.run_to_outlast or outcome.has_early_crashes
     if outcome.state is not OutcomeState.SERVING or is_in_doubt:
         return outcome
     if not proof.has_proven_itself(view, service, now, steady_since):
         return outcome
-    return replace(outcome, state=OutcomeState.PROVEN, was_proven=True, run_to_outlast=None)
+    return replace(outcome, state=OutcomeState.PROVEN, was_proven=True)
 
 
 def _run_to_outlast(
     view: StoreView, service: Service, outcome: VersionOutcome, now: Instant, steady_since: Instant
-) -> int | None:
-    """How long a task must run to clear a version that has failed before its proof.
+) -> int:
+    """How long a task must run to clear a version that has crashed or failed before its proof.
 
     To ask for the whole proof would spoil a good version for a minute after its database is mended.
     """
-    if outcome.was_proven:
-        return None
-    if not outcome.run_to_outlast and outcome.state is not OutcomeState.FAILED:
-        return outcome.run_to_outlast
-    longest_run = max((incident.longest_run for incident in outcome.incidents), default=0)
-    period = max(outcome.run_to_outlast or 0, MONITOR, min(2 * longest_run, trial.FIRST_MINUTE))
+    period = outcome.run_to_outlast
+    if outcome.has_early_crashes or outcome.state is OutcomeState.FAILED:
+        longest_run = max((incident.longest_run for incident in outcome.incidents), default=0)
+        period = max(period, incidents.time_to_outlast(longest_run))
+    if not period:
+        return 0
 
     def has_held_out(task: Task) -> bool:
         end = proof.end_of_run(view, task, period, steady_since) if task.serves else None
         return end is not None and proof.has_come(end, period, now)
 
     # A paused update may have left tasks of the version before it.
-    tasks = view.tasks_of_service(service.id)
-    own = [task for task in tasks if outcome.serves or task.spec_version == service.spec_version]
+    own = list(filter(TaskTemplate(view, service).is_up_to_date, view.tasks_of_service(service.id)))
     # A program that ends sooner by itself would never be cleared.
-    last = restart.newest_attempt(filter(restart.ended_by_itself, own))
+    ended = (t for t in own if restart.ended_by_itself(t) and not t.status.stopped_by_hand)
+    last = restart.newest_attempt(ended)
     if last and restart.has_succeeded(service.spec, last) and not incidents.is_crash(service, last):
         return 0
     # Nor does one replica that runs speak for another that keeps crashing.
-    is_crashing = not outcome.serves and any(incident.streak for incident in outcome.incidents)
+    is_crashing = not outcome.serves and outcome.has_early_crashes
     return 0 if any(map(has_held_out, own)) and not is_crashing else period
 
 

@@ -54,7 +54,7 @@ def unproven_recovery(
             run = run_to_outlast(service, incident) if incident else 0
             if incident is None or run < MONITOR:
                 continue  # every deployment watches its tasks for longer
-            if abs(now - task.up_since) < min(2 * run, trial.FIRST_MINUTE):
+            if abs(now - task.up_since) < incidents.time_to_outlast(run):
                 crash = incident.last
                 waiting = Verdict(
                     Readiness.HINDERED, crash.message, crash.plain_message, is_stuck=True

@@ -104,8 +104,8 @@ def plan(
     """Plan a rollback: a step for each service changed or stopped after version ``target``.
 
     Specs whose own update never ended are skipped: tasks of a still earlier spec serve there, and
-    must not be replaced by tasks that fail. Only a user who names the version that has failed
-    by such a spec gets it; an ``automatic`` rollback never does, and it keeps the guards of routes.
+    must not be replaced by tasks that fail. Such a spec returns only if the target has brought it,
+    or has failed by it; never by an ``automatic`` rollback, which also keeps the guards of routes.
     """
     changes: dict[str, list[tuple[Deployment, ServiceChange]]] = {}
     for deployment in history:
@@ -119,10 +119,10 @@ def plan(
         passes_over = 0
         while (failed := _failed_write(writes, first)) is not None:
             version, change = writes[failed]
-            # The default target may be a version that has only scaled the program that has failed.
-            is_its_own = version.state is DeploymentState.FAILED or is_new_version(change)
-            is_named = not automatic and version.number == target and is_its_own
-            if is_named or not change.before:  # a new service has no earlier spec
+            # A version that has only scaled or labelled the spec does not ask for it.
+            asks_for_it = version.state is DeploymentState.FAILED or is_new_version(change)
+            is_wanted = not automatic and version.number == target and asks_for_it
+            if is_wanted or not change.before:  # a new service has no earlier spec
                 break
             first = failed
             passes_over = version.number
@@ -149,7 +149,7 @@ def _untried_services(view: StoreView, stack: str, written: Container[str]) -> l
         outcome = view.outcomes.get(service.id)
         if name in written or service.spec.is_job or outcome is None or outcome.was_proven:
             continue
-        has_trouble = service.is_paused or any(each.streak for each in outcome.incidents)
+        has_trouble = service.is_paused or outcome.has_early_crashes
         own = view.deployments.of_service(service) if has_trouble else None
         if own is not None and own.state is not DeploymentState.FAILED:
             step = Step(name, Action.UPDATE, service, registry_auth=service.registry_auth)

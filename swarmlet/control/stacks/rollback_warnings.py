@@ -8,7 +8,8 @@ from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
 from swarmlet.model.notices import texts_of
 from swarmlet.model.objects import THE_CLUSTER, Service
-from swarmlet.model.specs import ServiceSpec
+from swarmlet.model.specs import ServiceSpec, decode_spec, program_of
+from swarmlet.model.stacks import Deployment
 from swarmlet.model.volumes.labels import has_local_data
 from swarmlet.model.volumes.mount_changes import changed_volume_warnings
 from swarmlet.state.outcomes import is_known_to_fail, was_proven
@@ -23,6 +24,7 @@ def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step])
     for deployment in view.deployments.get(stack, ()):
         if deployment.number == target and deployment.state is DeploymentState.FAILED:
             yield f"version {target} had failed: {deployment.message}"
+            yield from _undone_settings(view, stack, deployment)
     for step in steps:
         if (spec := step.spec) is None:
             continue
@@ -39,6 +41,23 @@ def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step])
     yield from _lasting_failures(view, stack, steps)
 
 
+def _undone_settings(view: StoreView, stack: str, target: Deployment) -> Iterator[str]:
+    """Name the services that were rolled back within a version, and so never get its settings."""
+    later = [each for each in view.deployments[stack] if each.number > target.number]
+    for name, change in sorted(target.changes.items()):
+        service = view.service_by_name(name)
+        replaced = (
+            decode_spec(each.changes[name].before) for each in later if name in each.changes
+        )
+        kept = next(replaced, service.spec if service else None)
+        written = decode_spec(change.after)
+        if kept and written and program_of(kept) != program_of(written):
+            yield (
+                f"{name} was rolled back from its settings of version {target.number} at that "
+                "time, and does not get them; deploy them again if you want them"
+            )
+
+
 def _about_failed_settings(view: StoreView, stack: str, target: int, step: Step) -> Iterator[str]:
     failure = f"those that it had in version {target} had failed or not come up"
     last = view.deployments[stack][-1]
@@ -50,6 +69,8 @@ def _about_failed_settings(view: StoreView, stack: str, target: int, step: Step)
         yield f"the automatic rollback has given {step.name} earlier settings: {failure}"
     elif step.has_never_worked:
         yield f"{step.name} gets settings that had failed or not come up"
+    elif step.restored and view.deployments.run_to_outlast(step.restored):
+        yield f"{step.name} gets settings that had crashed or failed before they were proven"
 
 
 def _lasting_failures(view: StoreView, stack: str, steps: Sequence[Step]) -> Iterator[str]:

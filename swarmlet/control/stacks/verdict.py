@@ -1,6 +1,7 @@
 """Reads the outcomes of a deployment's services. The worst of them is that of the deployment."""
 
 import enum
+import math
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
@@ -12,10 +13,11 @@ from swarmlet.model import older_texts
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Service
 from swarmlet.model.outcomes import REPEATED_FAILURES, OutcomeCause, OutcomeState, VersionOutcome
-from swarmlet.model.service_health import ServiceState
+from swarmlet.model.service_health import CRASH_LOOP, ServiceState
 from swarmlet.model.specs import decode_spec
 from swarmlet.model.stacks import Deployment, ServiceChange
-from swarmlet.state.outcomes import is_known_to_serve
+from swarmlet.runtime.clock import SECOND
+from swarmlet.state.outcomes import is_known_to_serve, run_to_outlast
 from swarmlet.state.stacks.deployments import (
     changed_since,
     is_same_version,
@@ -37,6 +39,10 @@ class Readiness(enum.IntEnum):
     HINDERED = enum.auto()
     FAILED = enum.auto()
 
+
+#: A rollback waits only for the attempts that begin within this time. That is enough for a crash
+#: loop to show, and ends the wait for a service that is restarted on purpose every minute.
+_ATTEMPTS_WITHIN: Final = CRASH_LOOP * trial.FIRST_MINUTE
 
 #: What more time alone does not mend.
 _STUCK_CAUSES: Final = REPEATED_FAILURES | {OutcomeCause.CRASHING, OutcomeCause.NO_PLACE}
@@ -103,11 +109,30 @@ def services_of(view: StoreView, stack: str, deployment: Deployment) -> list[Ser
 
 def awaited_by(view: StoreView, stack: str, deployment: Deployment) -> list[Verdict]:
     """The verdicts on those services of a version that do not run yet."""
-    verdicts = (
-        judge_service(view, each, deployment.changes.get(each.spec.name)).of(each.spec.name)
-        for each in services_of(view, stack, deployment)
-    )
-    return [each for each in verdicts if each.progress is not Readiness.RUNNING]
+    verdicts = []
+    for service in services_of(view, stack, deployment):
+        name = service.spec.name
+        verdict = judge_service(view, service, deployment.changes.get(name))
+        if verdict.progress is Readiness.RUNNING and deployment.is_rollback:
+            verdict = _by_earlier_crashes(view, service, deployment)
+        if verdict.progress is not Readiness.RUNNING:
+            verdicts.append(verdict.of(name))
+    return verdicts
+
+
+def _by_earlier_crashes(view: StoreView, service: Service, rollback: Deployment) -> Verdict:
+    """Hold a rollback until settings that have crashed before their proof have done better.
+
+    It would else succeed before their next crash. To skip them would be wrong too: unless their
+    version has failed, only this run shows whose fault the crashes were.
+    """
+    period = 0 if service.spec.is_job else run_to_outlast(view, service)
+    tasks = view.active_tasks(service.id) if period else ()
+    if not any(t.serves and t.created_at < rollback.written_at + _ATTEMPTS_WITHIN for t in tasks):
+        return Verdict(Readiness.RUNNING)
+    seconds = math.ceil(period / SECOND)
+    reason = f"these settings have crashed or failed, so a task must first run for {seconds}s"
+    return Verdict(Readiness.HINDERED, reason)
 
 
 def is_excused(view: StoreView, verdict: Verdict) -> bool:
@@ -156,8 +181,9 @@ def late_failure(view: StoreView, service: Service) -> tuple[int, Verdict] | Non
         return None
     if updater.is_automatic_rollback(service):
         version = view.deployments.last_to_replace_tasks(service)
-        undone = _undone(view, service, version.changes[name]) if version else None
-        return (version.number, undone.of(name)) if version and undone else None
+        # If it has undone only a restart, it still runs the version that is to be judged.
+        if version and (undone := _undone(view, service, version.changes[name])):
+            return version.number, undone.of(name)
     outcome = outcome_of(view, service)
     if not outcome.blamed_version:
         return None

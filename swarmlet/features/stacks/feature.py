@@ -62,6 +62,7 @@ from swarmlet.model.stacks import Deployment, ServiceChange
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
+from swarmlet.state.outcomes import run_to_outlast
 from swarmlet.state.stacks.deployments import (
     advised_command,
     earlier_specs,
@@ -371,6 +372,8 @@ def _has_work(view: StoreView, stack: str, target: int, steps: Sequence[Step]) -
     is_leaving = last.state is DeploymentState.APPLYING and last.number != target
     # Or the repetition of a failed rollback would succeed, although its services still crash.
     is_returning = last.state is not DeploymentState.SUCCEEDED and last.returns_to == target
+    # A service that has rolled itself back has the target's settings, and may be crashing by them.
+    is_returning |= any(run_to_outlast(view, step.service) for step in steps if step.service)
     changes = any(step.action not in _UNCHANGED for step in steps)
     return changes or is_leaving or is_returning or bool(held_for_job(view, stack))
 

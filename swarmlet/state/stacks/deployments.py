@@ -35,7 +35,7 @@ from swarmlet.state.commands import (
     SetDeploymentState,
 )
 from swarmlet.state.https.routes import as_format_reads, is_leftover, settle_routes
-from swarmlet.state.outcomes import has_never_worked, is_judged
+from swarmlet.state.outcomes import has_never_worked, is_judged, run_to_outlast
 from swarmlet.state.plans import close_plan, running_plan
 from swarmlet.state.stacks import standing, standing_rules
 from swarmlet.state.stacks.origins import record_origins, with_inherited_origins
@@ -481,6 +481,7 @@ def _initial_change(store: Store, old: Service | None) -> ServiceChange:
         registry_auth=old.registry_auth,
         was_updating=is_untried or has_never_worked(store, old),
         stopped_at=stopped_at or Instant(0),
+        run_to_outlast=run_to_outlast(store, old),
     )
 
 

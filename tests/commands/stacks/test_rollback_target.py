@@ -7,6 +7,7 @@ from tests.sim.cluster.laptop.blocking import wait
 from tests.sim.stories.test_old_disks import restore_disk
 
 ROLLBACK = "compose -p shop rollback"
+ROLLS_BACK = {"update_config": {"failure_action": "rollback"}}
 
 
 def deploy(shop, image, status=0, **settings):
@@ -46,9 +47,13 @@ def test_a_rollback_after_a_reverted_file_goes_back_past_the_identical_version(s
     assert shop.running_images("web") == ["app:1"]
 
 
-def deploy_both(shop, web, db, status=0):
-    images = {"web": web, "db": db}
-    shop.write({"services": {k: {"image": v, "restart": "always"} for k, v in images.items()}})
+def write_both(shop, web, db, **settings):
+    services = {"web": {"image": web} | settings, "db": {"image": db}}
+    shop.write({"services": {k: v | {"restart": "always"} for k, v in services.items()}})
+
+
+def deploy_both(shop, web, db, status=0, **settings):
+    write_both(shop, web, db, **settings)
     shop.run("compose -p shop up --wait", status)
 
 
@@ -80,6 +85,127 @@ def test_a_rollback_skips_a_crashing_image_even_after_a_scaling_stop_or_restart(
     deploy_both(shop, "app:4", "app:3")
     assert "shop_web gets its settings from before version 2" in shop.run(ROLLBACK).err
     assert shop.images() == {"web": "app:1", "db": "app:3"}
+
+
+def deploy_before_a_database(shop, **settings):
+    """Deploy app:2 as version 2, and at once a database whose update excuses its crashes."""
+    for web, db in [("app:1", "app:1"), ("app:2", "app:1"), ("app:2", "app:3")]:
+        deploy_both(shop, web, db, **settings)
+
+
+@pytest.mark.parametrize(
+    "steps",
+    [[], ["service scale -d shop_web=2", 3], ["compose -p shop stop web"]],
+    ids=["running", "scaled", "stopped"],
+)
+def test_a_rollback_fails_by_restored_settings_whose_crashes_had_an_excuse(shop, steps):
+    crash_after(shop.cluster, "app:2", 25)
+    deploy_before_a_database(shop)
+    take(shop, [25, *steps])
+    deploy_both(shop, "app:4", "app:3")
+    assert [entry["State"] for entry in shop.history()] == ["succeeded"] * 4
+    result = shop.run(ROLLBACK, 9)
+    assert "shop_web gets settings that had crashed or failed before" in result.err
+    assert "did not return to version 3" in result.err
+
+
+def test_a_rollback_fails_by_a_removed_service_whose_crashes_had_an_excuse(shop):
+    crash_after(shop.cluster, "app:2", 25)
+    deploy_before_a_database(shop)
+    take(shop, [25, "service rm shop_web", 30])
+    assert "shop_web gets settings that had crashed" in shop.run(ROLLBACK, 9).err
+
+
+def test_a_rollback_fails_if_a_service_has_rolled_itself_back_to_crashing_settings(shop):
+    crash_after(shop.cluster, "app:2", 25)
+    deploy_before_a_database(shop, deploy=ROLLS_BACK)
+    shop.cluster.sleep(25)
+    deploy_both(shop, "crashes:1", "app:3", 9, deploy=ROLLS_BACK)
+    shop.cluster.sleep(20)
+    assert "did not return to version 3" in shop.run(ROLLBACK, 9).err
+
+
+def test_a_deployment_waits_while_a_rollback_tries_settings_that_had_crashed(shop):
+    deploy_before_a_database(shop)
+    shop.engine.end(shop.containers("web")[0]["Id"], 1)
+    shop.cluster.sleep(6)
+    deploy_both(shop, "app:4", "app:3")
+    rollback = shop.cluster.start(*ROLLBACK.split())
+    shop.cluster.sleep(10)
+    deploy_both(shop, "app:2", "app:4")
+    assert shop.cluster.finish(rollback).status == 0
+
+
+def test_a_restart_does_not_save_a_bad_version_of_a_service_that_rolls_itself_back(shop):
+    deploy(shop, "app:1", deploy=ROLLS_BACK)
+    crash_after(shop.cluster, "app:2", 25)
+    deploy(shop, "app:2", deploy=ROLLS_BACK)
+    take(shop, ["service update -d --force shop_web", 200])
+    assert shop.history()[0]["State"] == "failed"
+    shop.run(ROLLBACK)
+    assert shop.images() == {"web": "app:1"}
+
+
+def test_a_rollback_warns_that_a_version_has_lost_the_settings_that_it_rolled_back(shop):
+    deploy(shop, "app:1", deploy=ROLLS_BACK)
+    deploy(shop, "crashes:1", 9, deploy=ROLLS_BACK)
+    deploy(shop, "app:4", deploy=ROLLS_BACK)
+    warned = shop.run(f"{ROLLBACK} --to 2").err
+    assert "shop_web was rolled back from its settings of version 2" in warned
+    assert shop.images() == {"web": "app:1"}
+
+
+def end_runs(shop, count, status):
+    """Let the container of web end some times, each after ten seconds."""
+    for _ in range(count):
+        shop.cluster.until(lambda: shop.containers("web"))
+        shop.cluster.sleep(10)
+        shop.engine.end(shop.containers("web")[0]["Id"], status)
+
+
+@pytest.mark.parametrize("first_crashes", [0, 1])
+def test_a_failed_restart_is_not_blamed_on_a_worker_that_has_long_ended_well(shop, first_crashes):
+    shop.write({"services": {"web": {"image": "app:1", "restart": "always"}}})
+    shop.run("compose -p shop up -d")
+    end_runs(shop, first_crashes, 1)
+    end_runs(shop, 8, 0)
+    crash_after(shop.cluster, "app:1", 2)
+    take(shop, ["service update -d --force shop_web", 100])
+    assert [entry["State"] for entry in shop.history()] == ["succeeded"]
+
+
+def test_a_rollback_restores_good_settings_whose_crash_had_an_excuse(shop):
+    deploy_before_a_database(shop)
+    shop.engine.end(shop.containers("web")[0]["Id"], 1)
+    shop.cluster.sleep(6)
+    deploy_both(shop, "app:4", "app:3")
+    assert "so a task must first run for" in shop.run(ROLLBACK).err
+    assert shop.images() == {"web": "app:2", "db": "app:3"}
+
+    deploy_both(shop, "app:4", "app:3")
+    assert "crashed" not in shop.run(ROLLBACK).err
+    assert shop.images() == {"web": "app:2", "db": "app:3"}
+
+
+@pytest.mark.parametrize(
+    "restart", ["compose -p shop restart web", "service update -d --force shop_web"]
+)
+def test_a_rollback_fails_by_settings_whose_version_a_restart_has_saved_from_blame(shop, restart):
+    crash_after(shop.cluster, "app:2", 25)
+    deploy_before_a_database(shop)
+    take(shop, [55, restart, 200])
+    deploy_both(shop, "app:4", "app:3")
+    assert "shop_web gets settings that had crashed" in shop.run(ROLLBACK, 9).err
+
+
+def test_a_rollback_ends_although_a_schedule_keeps_tasks_from_outlasting_their_crash(shop):
+    every_minute = {"swarm.cronjob.enable": "true", "swarm.cronjob.schedule": "* * * * *"}
+    deploy_before_a_database(shop, deploy={"labels": every_minute})
+    shop.cluster.sleep(15)
+    shop.engine.end(shop.containers("web")[0]["Id"], 1)
+    shop.cluster.sleep(6)
+    deploy_both(shop, "app:4", "app:3", deploy={"labels": every_minute})
+    assert "must first run for 60s" in shop.run(ROLLBACK).err
 
 
 def test_a_rollback_restores_a_proven_image_even_if_its_last_restart_failed(shop):
@@ -117,7 +243,9 @@ def test_a_rollback_passes_over_a_crashing_image_that_the_named_version_has_only
     deploy(shop, "app:4")
     warned = shop.run(f"{ROLLBACK} --to 3").err
     assert "shop_web gets its settings from before version 2" in warned
-    assert "version 2 had failed" in shop.run(f"{ROLLBACK} --to 2").err
+    warned = shop.run(f"{ROLLBACK} --to 2", 9).err
+    assert "version 2 had failed" in warned
+    assert "does not get them" not in warned
     assert shop.images() == {"web": "app:2"}
 
 
@@ -137,7 +265,7 @@ def test_a_rollback_warns_if_a_service_has_no_settings_that_have_worked(shop):
     deploy_both(shop, "app:2", "app:3")
     shop.cluster.sleep(200)
     deploy_both(shop, "app:4", "app:3")
-    warned = shop.run(ROLLBACK).err
+    warned = shop.run(ROLLBACK, 9).err
     assert "shop_web gets settings that had failed or not come up" in warned
 
 
@@ -161,21 +289,15 @@ def test_a_rollback_restores_a_worker_that_failed_at_first_and_now_exits_with_0(
         web = {"image": image, "restart": "always", "deploy": goes_on}
         shop.write({"services": {"web": web, "db": {"image": db, "restart": "always"}}})
 
-    def end_runs(count, status):
-        for _ in range(count):
-            shop.cluster.until(lambda: shop.containers("web"))
-            shop.cluster.sleep(10)
-            shop.engine.end(shop.containers("web")[0]["Id"], status)
-
     for image in ("app:1", "app:2"):
         write(image, "app:1")
         shop.run("compose -p shop up -d")
-    end_runs(9, 1)
+    end_runs(shop, 9, 1)
     assert shop.history()[0]["State"] == "failed"
-    end_runs(2, 0)
+    end_runs(shop, 2, 0)
     write("app:2", "app:3")
     shop.run("compose -p shop up --wait db")
-    end_runs(1, 0)
+    end_runs(shop, 1, 0)
     write("app:4", "app:3")
     shop.run("compose -p shop up --wait")
     shop.run(ROLLBACK)
