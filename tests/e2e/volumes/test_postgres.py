@@ -363,7 +363,9 @@ def test_the_list_of_backups_warns_while_the_service_does_not_start_on_the_lates
     db.cli("volume", "backup", "app_data")
     db.wait_says("a restore would not work")
     assert "server.crt" in db.cluster.swarmlet("m1", "volume", "backups", "app_data").stderr
+    db.wait_says("to try a new backup")  # the one that the cluster makes by itself has not helped
     db.sql("alter system reset ssl", "select pg_reload_conf()")
+    db.cli("volume", "backup", "app_data")
     db.wait_says("a trial replay onto a backup has passed")
 
 
