@@ -123,8 +123,8 @@ class VersionOutcome(_Record, frozen=True, kw_only=True):
     blamed_version: int = 0
     #: The version has been proven. It stays so, whatever happens to its tasks later.
     was_proven: bool = False
-    #: The version has failed before its proof. Like the fields above and below, this outlasts
-    #: scaling, stops and restarts.
+    #: The version has failed before its proof. This, ``was_proven`` and ``run_to_outlast`` are
+    #: kept through scaling, stops and restarts.
     has_failed: bool = False
     #: After a failure or a crash before its proof, even one with an excuse, it is in doubt until a
     #: task has run for this long. Then this is 0 again.

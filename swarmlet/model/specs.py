@@ -573,7 +573,7 @@ def is_same_program(old: TaskSpec, new: TaskSpec) -> bool:
 
 
 def program_of(spec: ServiceSpec | None) -> object:
-    """What a proof or a failure belongs to. Scaling, labels and forced restarts leave it equal."""
+    """A spec's task settings and ports, to compare. Scaling and restarts do not change them."""
     return (replace(spec.template, force_update=0), spec.ports) if spec else None
 
 

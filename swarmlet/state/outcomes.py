@@ -48,7 +48,7 @@ def has_never_worked(view: StoreView, service: Service) -> bool:
 
 
 def run_to_outlast(view: StoreView, service: Service) -> int:
-    """How long a task must run to clear a service's settings of their crashes; 0 if they are."""
+    """How long a task must run before settings that have crashed count as good; else 0."""
     outcome = outcome_of_program(view, service)
     return outcome.run_to_outlast if outcome else view.deployments.run_to_outlast(service.spec)
 

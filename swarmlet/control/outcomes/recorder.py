@@ -133,7 +133,7 @@ def _only_gets_ready(view: StoreView, task: Task) -> bool:
 
 
 def _changes_with_time(outcome: VersionOutcome) -> bool:
-    """Whether a running task may yet prove a version, or clear it while others find no node."""
+    """Whether an outcome may change only because a task keeps running, so that it needs a timer."""
     may_be_cleared = outcome.cause is OutcomeCause.NO_PLACE and bool(outcome.run_to_outlast)
     return outcome.state is OutcomeState.SERVING or may_be_cleared
 
@@ -167,7 +167,7 @@ def _by_now(
 def _run_to_outlast(
     view: StoreView, service: Service, outcome: VersionOutcome, now: Instant, steady_since: Instant
 ) -> int:
-    """How long a task must run to clear a version that has crashed or failed before its proof.
+    """How long a task must run before an unproven version that crashed or failed counts as good.
 
     To ask for the whole proof would spoil a good version for a minute after its database is mended.
     """

@@ -121,7 +121,7 @@ def awaited_by(view: StoreView, stack: str, deployment: Deployment) -> list[Verd
 
 
 def _by_earlier_crashes(view: StoreView, service: Service, rollback: Deployment) -> Verdict:
-    """Hold a rollback until settings that have crashed before their proof have done better.
+    """Make a rollback wait until a restored task has run longer than the ones that crashed.
 
     It would else succeed before their next crash. To skip them would be wrong too: unless their
     version has failed, only this run shows whose fault the crashes were.

@@ -373,9 +373,9 @@ def _has_work(view: StoreView, stack: str, target: int, steps: Sequence[Step]) -
     # Or the repetition of a failed rollback would succeed, although its services still crash.
     is_returning = last.state is not DeploymentState.SUCCEEDED and last.returns_to == target
     # A service that has rolled itself back has the target's settings, and may be crashing by them.
-    is_returning |= any(run_to_outlast(view, step.service) for step in steps if step.service)
+    has_crashed = any(run_to_outlast(view, step.service) for step in steps if step.service)
     changes = any(step.action not in _UNCHANGED for step in steps)
-    return changes or is_leaving or is_returning or bool(held_for_job(view, stack))
+    return changes or is_leaving or is_returning or has_crashed or bool(held_for_job(view, stack))
 
 
 async def _admit(call: ApiCall, steps: Sequence[Step]) -> tuple[list[str], list[str]]:

@@ -98,7 +98,7 @@ def deploy_before_a_database(shop, **settings):
     [[], ["service scale -d shop_web=2", 3], ["compose -p shop stop web"]],
     ids=["running", "scaled", "stopped"],
 )
-def test_a_rollback_fails_by_restored_settings_whose_crashes_had_an_excuse(shop, steps):
+def test_a_rollback_fails_if_an_image_that_crashed_during_a_db_update_crashes_again(shop, steps):
     crash_after(shop.cluster, "app:2", 25)
     deploy_before_a_database(shop)
     take(shop, [25, *steps])
@@ -109,7 +109,7 @@ def test_a_rollback_fails_by_restored_settings_whose_crashes_had_an_excuse(shop,
     assert "did not return to version 3" in result.err
 
 
-def test_a_rollback_fails_by_a_removed_service_whose_crashes_had_an_excuse(shop):
+def test_a_rollback_fails_if_a_removed_service_crashes_again_after_its_return(shop):
     crash_after(shop.cluster, "app:2", 25)
     deploy_before_a_database(shop)
     take(shop, [25, "service rm shop_web", 30])
@@ -146,7 +146,7 @@ def test_a_restart_does_not_save_a_bad_version_of_a_service_that_rolls_itself_ba
     assert shop.images() == {"web": "app:1"}
 
 
-def test_a_rollback_warns_that_a_version_has_lost_the_settings_that_it_rolled_back(shop):
+def test_a_rollback_warns_if_a_service_had_rolled_itself_back_from_the_target(shop):
     deploy(shop, "app:1", deploy=ROLLS_BACK)
     deploy(shop, "crashes:1", 9, deploy=ROLLS_BACK)
     deploy(shop, "app:4", deploy=ROLLS_BACK)
@@ -174,7 +174,7 @@ def test_a_failed_restart_is_not_blamed_on_a_worker_that_has_long_ended_well(sho
     assert [entry["State"] for entry in shop.history()] == ["succeeded"]
 
 
-def test_a_rollback_restores_good_settings_whose_crash_had_an_excuse(shop):
+def test_a_rollback_restores_a_good_image_that_crashed_once_during_a_db_update(shop):
     deploy_before_a_database(shop)
     shop.engine.end(shop.containers("web")[0]["Id"], 1)
     shop.cluster.sleep(6)
@@ -190,7 +190,7 @@ def test_a_rollback_restores_good_settings_whose_crash_had_an_excuse(shop):
 @pytest.mark.parametrize(
     "restart", ["compose -p shop restart web", "service update -d --force shop_web"]
 )
-def test_a_rollback_fails_by_settings_whose_version_a_restart_has_saved_from_blame(shop, restart):
+def test_a_rollback_fails_if_a_crashing_image_was_restarted_and_never_marked_failed(shop, restart):
     crash_after(shop.cluster, "app:2", 25)
     deploy_before_a_database(shop)
     take(shop, [55, restart, 200])
@@ -198,7 +198,7 @@ def test_a_rollback_fails_by_settings_whose_version_a_restart_has_saved_from_bla
     assert "shop_web gets settings that had crashed" in shop.run(ROLLBACK, 9).err
 
 
-def test_a_rollback_ends_although_a_schedule_keeps_tasks_from_outlasting_their_crash(shop):
+def test_a_rollback_ends_although_a_schedule_restarts_the_service_every_minute(shop):
     every_minute = {"swarm.cronjob.enable": "true", "swarm.cronjob.schedule": "* * * * *"}
     deploy_before_a_database(shop, deploy={"labels": every_minute})
     shop.cluster.sleep(15)
