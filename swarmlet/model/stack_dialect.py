@@ -1,7 +1,7 @@
 """Whether a stack is a Compose project, and how advice spells a command for it."""
 
 import shlex
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from swarmlet.model.labels import Label
@@ -37,6 +37,22 @@ def stack_command(stack: str, deployed: Iterable[ServiceSpec], words: str) -> st
     if words in _SENDS_FILES:
         return f"swarmlet {words} {stack}"
     return f"swarmlet compose -p {stack} {_IN_COMPOSE.get(words, words)}"
+
+
+def failed_rollback_advice(
+    stack: str, deployed: Sequence[ServiceSpec], target: int, proven: int
+) -> str:
+    """The ways out of a failed rollback to ``target``. ``proven`` is the last good version, or 0.
+
+    The repetition never comes as the plain next step: it may replace the tasks that still serve.
+    """
+    again, back, history = (
+        stack_command(stack, deployed, words)
+        for words in (f"rollback --to {target}", f"rollback --to {proven}", "history")
+    )
+    if proven in {0, target}:
+        return f"choose another version from {history}; or correct the cause, and then run {again}"
+    return f"return to the last version that succeeded: {back}; or choose another from {history}"
 
 
 def service_command(spec: ServiceSpec, words: str) -> str:

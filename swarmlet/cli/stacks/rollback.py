@@ -9,7 +9,7 @@ from swarmlet.cli.common.diff import show_fields
 from swarmlet.cli.common.loose_journals import warn_of_journals_of_stack
 from swarmlet.cli.common.options import DETACH, HUSH, STACK, TIMEOUT, YES, F
 from swarmlet.cli.common.polling import poll
-from swarmlet.cli.common.services import advised_command
+from swarmlet.cli.common.services import advised_command, list_stack_services
 from swarmlet.cli.common.times import parse_timeout
 from swarmlet.cli.errors import DidNotConverge, NoSuchObject, UnsupportedCommand
 from swarmlet.cli.https.route import print_urls
@@ -39,6 +39,7 @@ from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.https.routes import PREFIX as ROUTE_PREFIX
 from swarmlet.model.naming import AS_COMPOSE_LABEL
 from swarmlet.model.origins import has_read_stored_dotenv
+from swarmlet.model.stack_dialect import failed_rollback_advice, stack_command
 from swarmlet.runtime.clock import format_time
 from swarmlet.runtime.private_values import without_values
 
@@ -149,14 +150,27 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
         return
     if outcome.state != DeploymentState.SUCCEEDED:
         print_failed_log(app, outcome.failed_service or "", outcome.started_at)
-        raise DidNotConverge(
-            f"{stack} did not return to version {target}",
-            why=outcome.message or "somebody else changed the stack meanwhile",
-            advice="; ".join(advised_command(app, stack, verb) for verb in ("ps", "history")),
-        )
+        raise _failure(app, stack, plan, outcome)
     if any(map(_may_change_routes, plan.steps)):
         print_urls(app, stack=stack)
     app.note(f"{stack} is back at version {target}; {limits}")
+
+
+def _failure(
+    app: App, stack: str, plan: RollbackPlan, outcome: DeploymentProgress
+) -> DidNotConverge:
+    """The error of a rollback that has ended without a success."""
+    specs = [service.spec for service in list_stack_services(app, stack)]
+    why = outcome.message or "somebody else changed the stack meanwhile"
+    if left := sorted({*plan.services(Action.REMOVE)} & {spec.name for spec in specs}):
+        why += f"; not removed: {', '.join(left)}"
+    advice = "; ".join(stack_command(stack, specs, verb) for verb in ("ps", "history"))
+    # After a return of the data, the undone version would lack its migration.
+    if outcome.failed_service and not (plan.point or plan.was_under_way):
+        advice = failed_rollback_advice(stack, specs, plan.returns_to, outcome.proven_before or 0)
+    return DidNotConverge(
+        f"{stack} did not return to version {plan.returns_to}", why=why, advice=advice
+    )
 
 
 def _request_with_data(
@@ -288,7 +302,7 @@ def follow(
     *,
     timeout: float | None,
     plan: RollbackPlan | None = None,
-) -> DeploymentReport:
+) -> DeploymentProgress:
     """Wait until a rollback has ended, and return its record. Raises DidNotConverge.
 
     The record is still open if the rollback waits only for stopped services. A rollback that
@@ -298,7 +312,7 @@ def follow(
     shown: set[str] = set()
     crash_logs = CrashLogs(app)
 
-    def ended() -> DeploymentReport | None:
+    def ended() -> DeploymentProgress | None:
         record = find_deployment(app, stack, deployment_id)
         if record is None:
             return _outcome_without_record(app, stack, plan)
@@ -334,16 +348,16 @@ def follow(
         raise
 
 
-def _outcome_without_record(app: App, stack: str, plan: RollbackPlan | None) -> DeploymentReport:
+def _outcome_without_record(app: App, stack: str, plan: RollbackPlan | None) -> DeploymentProgress:
     """The outcome of a rollback without a record: a success only if a dry run has no work."""
     history = list_deployments(app, stack)
     if plan and history and history[0].state == DeploymentState.SUCCEEDED:
         # The record is also gone if the managers' disks were restored.
         left = request(app, stack, plan.returns_to, dry_run=True)
         if not any(map(_effect_of, left.steps)):
-            return DeploymentReport(state=DeploymentState.SUCCEEDED)
+            return DeploymentProgress(state=DeploymentState.SUCCEEDED)
     message = "this rollback is no longer in the stack's history"
-    return DeploymentReport(state=DeploymentState.SUPERSEDED, message=message)
+    return DeploymentProgress(state=DeploymentState.SUPERSEDED, message=message)
 
 
 def _progress_line(record: DeploymentProgress) -> str:

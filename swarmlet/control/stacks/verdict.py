@@ -120,6 +120,12 @@ def awaited_by(view: StoreView, stack: str, deployment: Deployment) -> list[Verd
     return verdicts
 
 
+def is_awaited_by_rollback(view: StoreView, service: Service) -> bool:
+    """Whether a rollback would have to wait for a service even if it does not write it."""
+    is_running = judge_service(view, service, None).progress is Readiness.RUNNING
+    return not is_running or bool(run_to_outlast(view, service))
+
+
 def _by_earlier_crashes(view: StoreView, service: Service, rollback: Deployment) -> Verdict:
     """Make a rollback wait until a restored task has run longer than the ones that crashed.
 

@@ -28,6 +28,7 @@ from swarmlet.control.stacks.verdict import (
     Verdict,
     crashing_in,
     failed_service,
+    is_awaited_by_rollback,
     judge,
     written_failure,
 )
@@ -62,7 +63,6 @@ from swarmlet.model.stacks import Deployment, ServiceChange
 from swarmlet.runtime.backoff import retry_on_conflict
 from swarmlet.runtime.pacing import run_steps
 from swarmlet.state.commands import BeginDeployment, DeleteDeployments, SetDeploymentState
-from swarmlet.state.outcomes import run_to_outlast
 from swarmlet.state.stacks.deployments import (
     advised_command,
     earlier_specs,
@@ -372,10 +372,11 @@ def _has_work(view: StoreView, stack: str, target: int, steps: Sequence[Step]) -
     is_leaving = last.state is DeploymentState.APPLYING and last.number != target
     # Or the repetition of a failed rollback would succeed, although its services still crash.
     is_returning = last.state is not DeploymentState.SUCCEEDED and last.returns_to == target
-    # A service that has rolled itself back has the target's settings, and may be crashing by them.
-    has_crashed = any(run_to_outlast(view, step.service) for step in steps if step.service)
+    # A service that has rolled itself back has the target's settings, and may not run by them.
+    kept = (step.service for step in steps if step.action is Action.KEEP and step.service)
+    must_wait = any(is_awaited_by_rollback(view, service) for service in kept)
     changes = any(step.action not in _UNCHANGED for step in steps)
-    return changes or is_leaving or is_returning or has_crashed or bool(held_for_job(view, stack))
+    return changes or is_leaving or is_returning or must_wait or bool(held_for_job(view, stack))
 
 
 async def _admit(call: ApiCall, steps: Sequence[Step]) -> tuple[list[str], list[str]]:

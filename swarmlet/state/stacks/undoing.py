@@ -1,9 +1,10 @@
-"""The command that advice names for undoing an update in a Compose project."""
+"""The commands that advice names for undoing a stack's version that has failed."""
 
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import stack_of
-from swarmlet.model.stack_dialect import is_compose_project
-from swarmlet.state.stacks.deployments import advised_command, latest
+from swarmlet.model.stack_dialect import failed_rollback_advice, is_compose_project
+from swarmlet.model.stacks import Deployment
+from swarmlet.state.stacks.deployments import advised_command, latest, stack_services
 from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.store import StoreView
 
@@ -19,3 +20,14 @@ def project_rollback(view: StoreView, service: Service) -> str:
         return ""
     proven = standing_of(view, stack).proven_before(last.number)
     return advised_command(view, stack, f"rollback --to {proven}") if proven else ""
+
+
+def after_rollback(view: StoreView, stack: str, rollback: Deployment, target: int) -> str:
+    """The ways out of a rollback to ``target`` that has failed.
+
+    The version before it is no way out after a later deployment, or once the data has returned.
+    """
+    may_return = rollback.id == view.deployments[stack][-1].id and rollback.data is None
+    proven = standing_of(view, stack).proven_before(rollback.number) if may_return else 0
+    specs = [service.spec for service in stack_services(view, stack)]
+    return failed_rollback_advice(stack, specs, target, proven)

@@ -1,8 +1,11 @@
 """Which settings a rollback brings back, whatever was done by hand between the versions."""
 
+import re
+
 import pytest
 
 from tests.commands.outages import crash_after, crash_for
+from tests.sim.cluster.engine import LISTENS_AFTER
 from tests.sim.cluster.laptop.blocking import wait
 from tests.sim.stories.test_old_disks import restore_disk
 
@@ -123,6 +126,62 @@ def test_a_rollback_fails_if_a_service_has_rolled_itself_back_to_crashing_settin
     deploy_both(shop, "crashes:1", "app:3", 9, deploy=ROLLS_BACK)
     shop.cluster.sleep(20)
     assert "did not return to version 3" in shop.run(ROLLBACK, 9).err
+
+
+def first_advised_rollback(text):
+    return re.search(r"swarmlet (compose -p shop rollback --to \d+)", text)[1]
+
+
+@pytest.mark.parametrize("deploy", [{}, {"replicas": 2, "update_config": {"order": "start-first"}}])
+def test_the_advice_after_a_failed_rollback_leads_back_to_the_working_version(shop, deploy):
+    crash_after(shop.cluster, "app:2", 25)
+    deploy_before_a_database(shop, deploy=deploy)
+    shop.cluster.sleep(25)
+    deploy_both(shop, "app:4", "app:3", deploy=deploy)
+    error = shop.run(ROLLBACK, 9).err
+    shop.cluster.sleep(60)
+    advised = first_advised_rollback(shop.cluster.run("status").out)
+    assert advised == first_advised_rollback(error)
+    shop.run(advised)
+    assert set(shop.running_images("web")) == {"app:4"}
+
+
+def test_no_advice_after_a_failed_rollback_would_undo_a_later_deployment(shop):
+    deploy(shop, "app:1")
+    deploy(shop, "app:2")
+    shop.engine.programs["app:1"] = "crashes"
+    shop.run(ROLLBACK, 9)
+    write_both(shop, "app:2", "app:3")
+    shop.run("compose -p shop up --wait db")
+    advice = shop.run("service why shop_web").out
+    assert "choose another version" in advice
+    assert "--to 2" not in advice
+
+
+def test_a_failed_rollback_names_the_service_that_it_has_not_removed(shop):
+    deploy(shop, "app:1")
+    deploy_both(shop, "app:2", "app:3")
+    shop.engine.programs["app:1"] = "crashes"
+    assert "not removed: shop_db" in shop.run(ROLLBACK, 9).err
+    assert "db" in shop.running()
+
+
+@pytest.mark.parametrize(("program", "status"), [("slow", 0), ("crashes", 9)])
+def test_a_rollback_waits_for_a_service_that_is_rolling_itself_back(
+    shop, monkeypatch, program, status
+):
+    monkeypatch.setitem(LISTENS_AFTER, "slow", 20)
+    check = {"test": "true", "interval": "5s", "start_period": "1h"}
+    deploy(shop, "slow:1", deploy=ROLLS_BACK, healthcheck=check)
+    shop.cluster.sleep(70)
+    deploy(shop, "app:2", deploy=ROLLS_BACK, healthcheck=check)
+    shop.engine.programs["slow:1"] = program
+    shop.engine.end(shop.containers("web")[0]["Id"], 1)
+    shop.cluster.until(lambda: shop.images() == {"web": "slow:1"})
+    shop.run(ROLLBACK, status)
+    assert ("1/1" in shop.run("stack services shop").out) == (status == 0)
+    if status == 0:
+        assert "as in version 1 already" in shop.run(f"{ROLLBACK} --to 1").err
 
 
 def test_a_deployment_waits_while_a_rollback_tries_settings_that_had_crashed(shop):
