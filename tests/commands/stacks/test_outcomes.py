@@ -351,6 +351,15 @@ def test_an_outage_keeps_its_beginning_and_its_count_also_if_a_correction_does_n
     assert reason["Times"] > 40
 
 
+def test_status_reports_a_crash_loop_although_no_ended_task_is_kept(shop):
+    shop.run("update --task-history-limit 0")
+    shop.deploy({"services": {"web": CRASHES | {"image": "app:1"}}})
+    shop.cluster.sleep(70)
+    crash_after(shop.cluster, "app:1", 20)
+    shop.cluster.sleep(130)
+    assert "shop_web.1 keeps crashing" in shop.run("status", 9).out
+
+
 def test_a_restart_does_not_hide_a_failed_version_from_the_list_of_work(shop):
     shop.deploy({"services": {"web": CRASHES, "api": {"image": "app:1"}}}, status=9)
     shop.run("compose -p shop restart api")
