@@ -42,9 +42,9 @@ def stack_command(stack: str, deployed: Iterable[ServiceSpec], words: str) -> st
 def failed_rollback_advice(
     stack: str, deployed: Sequence[ServiceSpec], target: int, proven: int
 ) -> str:
-    """The ways out of a failed rollback to ``target``. ``proven`` is the last good version, or 0.
+    """The advice after a failed rollback to ``target``. ``proven`` is the last good version, or 0.
 
-    The repetition never comes as the plain next step: it may replace the tasks that still serve.
+    It never begins with the same rollback again, which could replace tasks that still serve.
     """
     again, back, history = (
         stack_command(stack, deployed, words)

@@ -667,7 +667,7 @@ class Store(StoreView):
                 self.delete_container(container.id)
 
     def forget_service(self, service_id: str) -> None:
-        """Delete a removed service's revisions, outcome and stop, once its removal is recorded."""
+        """Delete a removed service's other records. Its stack's history must read them first."""
         self.delete(self.histories, service_id)
         self.delete(self.outcomes, service_id)
         self.delete(self.stopped, service_id)

@@ -159,7 +159,7 @@ def roll_back(app: App, stack: str, to: int | None, timeout: str, how: RollbackO
 def _failure(
     app: App, stack: str, plan: RollbackPlan, outcome: DeploymentProgress
 ) -> DidNotConverge:
-    """The error of a rollback that has ended without a success."""
+    """The error for a failed or superseded rollback, with the command to run next."""
     specs = [service.spec for service in list_stack_services(app, stack)]
     why = outcome.message or "somebody else changed the stack meanwhile"
     if left := sorted({*plan.services(Action.REMOVE)} & {spec.name for spec in specs}):

@@ -55,7 +55,7 @@ from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import volumes
 from swarmlet.state.stacks.deployments import advised_command
-from swarmlet.state.stacks.undoing import after_rollback, project_rollback
+from swarmlet.state.stacks.undoing import advice_after_rollback, project_rollback
 from swarmlet.state.store import SlotKey, StoreView, task_batches
 
 #: A task may take this long to start without an error, for example to pull its image.
@@ -715,9 +715,9 @@ def _way_out_of_pause(view: StoreView, service: Service) -> str:
     name = service.spec.name
     stack = stack_of(service.spec)
     writers = [d for d in view.deployments.get(stack, ()) if name in d.changes]
-    if writers and (target := writers[-1].returns_to):
+    if writers and writers[-1].returns_to:
         # A rollback of the service alone would mix the undone version with the earlier one.
-        return after_rollback(view, stack, writers[-1], target)
+        return advice_after_rollback(view, stack, writers[-1])
     if command := project_rollback(view, service):
         return command
     rollback = f"swarmlet service rollback {name}"

@@ -42,7 +42,7 @@ def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step])
 
 
 def _undone_settings(view: StoreView, stack: str, target: Deployment) -> Iterator[str]:
-    """Warn of services that had left the target's settings before the next version began."""
+    """Warn of services that were rolled back from the target's settings, and will not get them."""
     later = [each for each in view.deployments[stack] if each.number > target.number]
     for name, change in sorted(target.changes.items()):
         service = view.service_by_name(name)

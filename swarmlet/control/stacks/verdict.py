@@ -121,7 +121,7 @@ def awaited_by(view: StoreView, stack: str, deployment: Deployment) -> list[Verd
 
 
 def is_awaited_by_rollback(view: StoreView, service: Service) -> bool:
-    """Whether a rollback would have to wait for a service even if it does not write it."""
+    """Whether a service does not run yet, or has crashed and must first stay up for a while."""
     is_running = judge_service(view, service, None).progress is Readiness.RUNNING
     return not is_running or bool(run_to_outlast(view, service))
 

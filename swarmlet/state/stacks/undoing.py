@@ -1,4 +1,4 @@
-"""The commands that advice names for undoing a stack's version that has failed."""
+"""Chooses the rollback command to advise after a failed deployment or rollback of a stack."""
 
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import stack_of
@@ -22,12 +22,14 @@ def project_rollback(view: StoreView, service: Service) -> str:
     return advised_command(view, stack, f"rollback --to {proven}") if proven else ""
 
 
-def after_rollback(view: StoreView, stack: str, rollback: Deployment, target: int) -> str:
-    """The ways out of a rollback to ``target`` that has failed.
+def advice_after_rollback(view: StoreView, stack: str, rollback: Deployment) -> str:
+    """What to do after this rollback has failed.
 
-    The version before it is no way out after a later deployment, or once the data has returned.
+    The last good version is not advised if that would undo a later deployment, or if the rollback
+    was to restore older data, which that version may be unable to read.
     """
+    assert rollback.returns_to is not None
     may_return = rollback.id == view.deployments[stack][-1].id and rollback.data is None
     proven = standing_of(view, stack).proven_before(rollback.number) if may_return else 0
     specs = [service.spec for service in stack_services(view, stack)]
-    return failed_rollback_advice(stack, specs, target, proven)
+    return failed_rollback_advice(stack, specs, rollback.returns_to, proven)

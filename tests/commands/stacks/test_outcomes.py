@@ -351,7 +351,7 @@ def test_an_outage_keeps_its_beginning_and_its_count_also_if_a_correction_does_n
     assert reason["Times"] > 40
 
 
-def test_status_reports_a_crash_loop_although_no_ended_task_is_kept(shop):
+def test_status_reports_a_crash_loop_even_with_a_task_history_limit_of_0(shop):
     shop.run("update --task-history-limit 0")
     shop.deploy({"services": {"web": CRASHES | {"image": "app:1"}}})
     shop.cluster.sleep(70)

@@ -146,7 +146,7 @@ def test_the_advice_after_a_failed_rollback_leads_back_to_the_working_version(sh
     assert set(shop.running_images("web")) == {"app:4"}
 
 
-def test_no_advice_after_a_failed_rollback_would_undo_a_later_deployment(shop):
+def test_the_advice_after_a_failed_rollback_does_not_undo_a_later_deployment(shop):
     deploy(shop, "app:1")
     deploy(shop, "app:2")
     shop.engine.programs["app:1"] = "crashes"
