@@ -242,9 +242,7 @@ class _OneOff:
         incarnation = await self._engine.incarnation()
         await self._host.open_files.add_to(body, incarnation.name)
         await self._host.task_slice.add_to(body, incarnation.name)
-        # The engine would go on after a cancellation, and nobody would know of the container.
-        with trio.CancelScope(shield=True):
-            self._container = await self._engine.create(self._start.name, body)
+        self._container = await self._engine.create_shielded(self._start.name, body)
 
     async def _start_detached(self) -> OneOffEnded:
         try:

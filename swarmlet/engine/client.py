@@ -245,6 +245,16 @@ class Engine:
         )
         return str(response["Id"])
 
+    async def create_shielded(self, name: str, body: Mapping[str, Json]) -> str:
+        """Like :meth:`create`, for a caller that removes the container when it is cancelled.
+
+        The cancellation waits for the answer. Else the engine would go on, and finish the container
+        after that removal.
+        """
+        with trio.CancelScope(shield=True):
+            container_id = await self.create(name, body)
+        return container_id
+
     async def start(self, container: str) -> None:
         """Start a container; does nothing if it already runs."""
         await self.http.call(_change("POST", f"/containers/{container}/start"))

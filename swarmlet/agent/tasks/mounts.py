@@ -283,7 +283,7 @@ class TaskMounts:
         body = {"Image": image, "Entrypoint": ["none"], "HostConfig": {"NetworkMode": "none"}}
         await self._engine.remove(container)  # a crash may have left it
         try:
-            await self._engine.create(container, body)
+            await self._engine.create_shielded(container, body)
             ids = users.passwd_ids(await self._engine.small_file(container, "/etc/passwd"), name)
         except NotFound:
             return None  # the engine will say that it knows no such user

@@ -250,7 +250,7 @@ class VersionTrials:
         settings["OomScoreAdj"] = 1000  # if memory runs out, the running server must not be killed
         own = {"Labels": {PROGRAM_LABEL: _KIND}, "Healthcheck": {"Test": ["NONE"]}, "Tty": False}
         name = f"swarmlet-{_KIND}-{step}"
-        return await self._engine.create(name, body | own | {"HostConfig": settings})
+        return await self._engine.create_shielded(name, body | own | {"HostConfig": settings})
 
     @asynccontextmanager
     async def _started(self, container_id: str) -> AsyncGenerator[_Process]:

@@ -184,9 +184,7 @@ class ContainerLego:
     async def _run_script(self, image_id: str, script: str) -> str:
         name = f"swarmlet-lego-{_THIS_PROCESS}-{secrets.token_hex(4)}"
         try:
-            # After a cancellation the engine would go on, and finish after the removal.
-            with trio.CancelScope(shield=True):
-                await self._engine.create(name, _container_body(image_id))
+            await self._engine.create_shielded(name, _container_body(image_id))
             async with await self._engine.attach(name) as stream:
                 await self._engine.start(name)
                 await stream.send_all(script.encode())

@@ -3,6 +3,7 @@
 from collections.abc import AsyncGenerator, Mapping
 from contextlib import asynccontextmanager
 
+import trio
 from msgspec.structs import replace
 
 from swarmlet.agent.tasks.executor import TemplateContextProvider
@@ -45,9 +46,11 @@ class IsolatedContainers:
     ) -> AsyncGenerator[str]:
         """Yield the ID of a prepared task's container, which must be started within the block.
 
-        It has no network, and is removed together with the ``volumes``.
+        It has no network, replaces that of an earlier try, and is removed with the ``volumes``.
         """
         name = task.task_id
+        with trio.CancelScope(shield=True):  # the engine would refuse a second removal meanwhile
+            await self._engine.remove(name)
         files = self._files.with_payloads(payloads)
         try:
             prepared = await files.prepare(task, self._templates.for_task)
@@ -60,7 +63,7 @@ class IsolatedContainers:
             body = convert.create_body(created, files=mounted)
             body |= {"Image": image, "Labels": {VERIFY_LABEL: name}}
             body["HostConfig"]["NetworkMode"] = "none"
-            container_id = await self._engine.create(name, body)
+            container_id = await self._engine.create_shielded(name, body)
             await mounts.before_start(task, prepared, container_id)
             yield container_id
         finally:

@@ -382,7 +382,8 @@ class VolumeStorage:
         await self.sweep()
         try:
             for name, temporary in names.items():
-                await self._engine.create_volume(temporary, {VERIFY_LABEL: name})
+                with trio.CancelScope(shield=True):  # else it could appear after its removal
+                    await self._engine.create_volume(temporary, {VERIFY_LABEL: name})
                 await _rename(folders[name], await self.folder(temporary))
             yield names
         finally:

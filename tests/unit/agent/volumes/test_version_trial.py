@@ -58,7 +58,7 @@ class Trial:
         engine.inspect.return_value = {"Image": "old", "Mounts": [sample]}
         engine.small_file.return_value = version_file(b"15\n")
         engine.volume.return_value = {"Mountpoint": str(folder)}
-        engine.create.side_effect = lambda name, _body: name.rpartition("-")[2]
+        engine.create_shielded.side_effect = lambda name, _body: name.rpartition("-")[2]
         engine.attach.side_effect = self._attach
         engine.wait.side_effect = lambda step: self.steps[step][1]
 

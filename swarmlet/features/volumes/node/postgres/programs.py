@@ -85,7 +85,7 @@ class ProgramRunner:
         config = (await self._engine.image(database.image)).get("Config") or {}
         body = _body(database, program, config.get("Volumes") or ())
         try:
-            container_id = await self._engine.create(program.name, body)
+            container_id = await self._engine.create_shielded(program.name, body)
             async with await self._engine.attach(container_id) as stream:
                 await self._engine.start(container_id)
                 with suppress(trio.BrokenResourceError):  # it has failed at once, and says why

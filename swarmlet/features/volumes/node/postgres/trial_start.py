@@ -147,7 +147,6 @@ class TrialStarts:
         # With plain output, and as the first to be killed if memory runs out.
         container = replace(container, tty=False, oom_score_adj=1000)
         task = replace(task, spec=replace(task.spec, container_spec=container))
-        await self._engine.remove(task.task_id)  # of the first try
         async with self._containers.created(task, request.payloads, volumes) as container_id:
             with trio.move_on_after(START_TIME):
                 if end := await self._run_until_ready(container_id, folder):

@@ -93,6 +93,6 @@ async def test_the_official_image_is_pulled_by_its_digest_unless_the_engine_has_
         return {"Id": "sha256:1"}
 
     node = feature_context(engine=mock.AsyncMock(image=image), agent=mock.AsyncMock())
-    node.engine.create.side_effect = NotFound("the test ends here")
+    node.engine.create_shielded.side_effect = NotFound("the test ends here")
     await check([ContainerLego(node, OFFICIAL_LEGO)], USABLE, wall_clock())
     assert [call.args[0] for call in node.engine.pull.call_args_list] == pulled
