@@ -66,6 +66,17 @@ class Postgres(database.Database):
     def wait_protected(self):
         self.wait_says(f"commits wait for the copy on node {self.other_host}")
 
+    def volumes(self):
+        return self.cli("volume", "ls", "-q").split()
+
+    def wait_no_trial_volume(self):
+        eventually(
+            lambda: not any(name.startswith("swarmlet-verify-") for name in self.volumes()),
+            "each trial has removed its volume",
+            within=database.WITHIN,
+            seen=self.volumes,
+        )
+
     def engine_folder(self, host):
         return Path(self.cluster.engine(host, "info", "-f", "{{.DockerRootDir}}").stdout.strip())
 
@@ -116,7 +127,8 @@ def db(request, with_image, tmp_path):
         with_image.wait_no_containers("app_db")
         remove = ("volume", "rm", "--yes", "--force", "app_data")
         eventually(lambda: not with_image.swarmlet("m1", *remove, check=False).returncode, "rm")
-        assert not own.cli("volume", "ls", "-q", "-f", "name=app_data").count("app_data\n")
+        assert "app_data" not in own.volumes()
+        own.wait_no_trial_volume()  # the removal does not wait for a cancelled trial's cleanup
 
 
 def with_backups(db):
@@ -264,7 +276,7 @@ def test_a_setting_with_which_only_the_running_server_works_fails_the_trial(db, 
     db.run("psql", '--dbname=odd "name"', f"--command={fake}")
     db.sql("alter system set work_mem = '6MB'", "select pg_reload_conf()")  # so that a trial is due
     db.wait_says('its image lacks the extension by_hand of database odd "name"')
-    assert "swarmlet-verify" not in db.cluster.engine(db.other_host, "volume", "ls").stdout
+    db.wait_no_trial_volume()
 
 
 @pytest.mark.release
