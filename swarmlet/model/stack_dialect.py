@@ -39,20 +39,15 @@ def stack_command(stack: str, deployed: Iterable[ServiceSpec], words: str) -> st
     return f"swarmlet compose -p {stack} {_IN_COMPOSE.get(words, words)}"
 
 
-def failed_rollback_advice(
-    stack: str, deployed: Sequence[ServiceSpec], target: int, proven: int
-) -> str:
-    """The advice after a failed rollback to ``target``. ``proven`` is the last good version, or 0.
+def failed_rollback_advice(stack: str, deployed: Sequence[ServiceSpec]) -> str:
+    """What to do after a failed rollback.
 
-    It never begins with the same rollback again, which could replace tasks that still serve.
+    It names no version, because each could replace the tasks that still serve: the rollback's
+    target has just failed, and the undone version may be broken, or unable to read the data.
     """
-    again, back, history = (
-        stack_command(stack, deployed, words)
-        for words in (f"rollback --to {target}", f"rollback --to {proven}", "history")
-    )
-    if proven in {0, target}:
-        return f"choose another version from {history}; or correct the cause, and then run {again}"
-    return f"return to the last version that succeeded: {back}; or choose another from {history}"
+    history = stack_command(stack, deployed, "history")
+    rollback = stack_command(stack, deployed, "rollback --to VERSION")
+    return f"correct the cause, or choose another version from {history}; then run {rollback}"
 
 
 def service_command(spec: ServiceSpec, words: str) -> str:

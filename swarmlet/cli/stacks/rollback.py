@@ -165,9 +165,8 @@ def _failure(
     if left := sorted({*plan.services(Action.REMOVE)} & {spec.name for spec in specs}):
         why += f"; not removed: {', '.join(left)}"
     advice = "; ".join(stack_command(stack, specs, verb) for verb in ("ps", "history"))
-    # After a return of the data, the undone version would lack its migration.
-    if outcome.failed_service and not (plan.point or plan.was_under_way):
-        advice = failed_rollback_advice(stack, specs, plan.returns_to, outcome.proven_before or 0)
+    if outcome.failed_service:
+        advice = failed_rollback_advice(stack, specs)
     return DidNotConverge(
         f"{stack} did not return to version {plan.returns_to}", why=why, advice=advice
     )

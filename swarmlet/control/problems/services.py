@@ -48,14 +48,14 @@ from swarmlet.model.service_health import CRASH_LOOP, RESTART_CAUSES, ServiceSta
 from swarmlet.model.serving import has_clients
 from swarmlet.model.sidecars import is_sidecar
 from swarmlet.model.specs import stack_of
-from swarmlet.model.stack_dialect import service_command
+from swarmlet.model.stack_dialect import failed_rollback_advice, service_command
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.update_states import UpdateState
 from swarmlet.model.volumes.records import OperationKind
 from swarmlet.runtime.clock import SECOND, Instant
 from swarmlet.state import volumes
-from swarmlet.state.stacks.deployments import advised_command
-from swarmlet.state.stacks.undoing import advice_after_rollback, project_rollback
+from swarmlet.state.stacks.deployments import advised_command, stack_services
+from swarmlet.state.stacks.undoing import project_rollback
 from swarmlet.state.store import SlotKey, StoreView, task_batches
 
 #: A task may take this long to start without an error, for example to pull its image.
@@ -717,7 +717,7 @@ def _way_out_of_pause(view: StoreView, service: Service) -> str:
     writers = [d for d in view.deployments.get(stack, ()) if name in d.changes]
     if writers and writers[-1].returns_to:
         # A rollback of the service alone would mix the undone version with the earlier one.
-        return advice_after_rollback(view, stack, writers[-1])
+        return failed_rollback_advice(stack, [each.spec for each in stack_services(view, stack)])
     if command := project_rollback(view, service):
         return command
     rollback = f"swarmlet service rollback {name}"

@@ -182,7 +182,7 @@ def test_a_version_that_the_next_up_follows_at_once_is_one_to_roll_back_to(shop)
 @pytest.mark.parametrize(
     ("deploy", "problem"),
     [
-        ({}, "rollback --to 3"),
+        ({}, "or choose another version"),
         ({"rollback_config": {"parallelism": 1}}, "shop_web is down"),
         ({"update_config": {"failure_action": "rollback"}}, "shop_web was rolled back"),
     ],

@@ -128,34 +128,17 @@ def test_a_rollback_fails_if_a_service_has_rolled_itself_back_to_crashing_settin
     assert "did not return to version 3" in shop.run(ROLLBACK, 9).err
 
 
-def first_advised_rollback(text):
-    return re.search(r"swarmlet (compose -p shop rollback --to \d+)", text)[1]
-
-
-@pytest.mark.parametrize("deploy", [{}, {"replicas": 2, "update_config": {"order": "start-first"}}])
-def test_the_advice_after_a_failed_rollback_leads_back_to_the_working_version(shop, deploy):
-    crash_after(shop.cluster, "app:2", 25)
-    deploy_before_a_database(shop, deploy=deploy)
-    shop.cluster.sleep(25)
-    deploy_both(shop, "app:4", "app:3", deploy=deploy)
-    error = shop.run(ROLLBACK, 9).err
-    shop.cluster.sleep(60)
-    advised = first_advised_rollback(shop.cluster.run("status").out)
-    assert advised == first_advised_rollback(error)
-    shop.run(advised)
-    assert set(shop.running_images("web")) == {"app:4"}
-
-
-def test_the_advice_after_a_failed_rollback_does_not_undo_a_later_deployment(shop):
+def test_the_error_and_status_leave_the_choice_of_a_version_to_the_user_after_a_failed_rollback(
+    shop,
+):
     deploy(shop, "app:1")
     deploy(shop, "app:2")
     shop.engine.programs["app:1"] = "crashes"
-    shop.run(ROLLBACK, 9)
-    write_both(shop, "app:2", "app:3")
-    shop.run("compose -p shop up --wait db")
-    advice = shop.run("service why shop_web").out
-    assert "choose another version" in advice
-    assert "--to 2" not in advice
+    for said in (shop.run(ROLLBACK, 9).err, shop.cluster.run("status").out):
+        assert "another version from swarmlet compose -p shop history" in said
+        assert re.findall(r"rollback --to (\w+)", said) == ["VERSION"]
+    shop.run(f"{ROLLBACK} --to 2")
+    assert shop.running_images("web") == ["app:2"]
 
 
 def test_a_failed_rollback_names_the_service_that_it_has_not_removed(shop):

@@ -44,7 +44,7 @@ def test_a_rollback_restores_all_services_although_a_dependency_fails():
     world = rolling_back(TaskState.FAILED)
     assert (world.images(), world.states()[-1]) == (FIRST, "failed")
     advice = _way_out_of_pause(world.store, world.named("shop_db"))
-    assert "swarmlet stack rollback --to 2 shop; or choose another" in advice
+    assert advice.endswith("then run swarmlet stack rollback --to VERSION shop")
 
 
 def test_a_dependency_that_never_comes_up_holds_a_rollback_for_a_limited_time():
