@@ -132,9 +132,23 @@ def plan(
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)
     steps += _untried_services(view, stack, {step.name for step in steps})
-    written = {step.name for step in steps}
-    held = (service for service in held_for_job(view, stack) if service.spec.name not in written)
-    return steps + [Step(service.spec.name, Action.KEEP, service, service.spec) for service in held]
+    awaited = {service.spec.name for service in held_for_job(view, stack)}
+    awaited |= _with_replaced_data(history, target)
+    awaited -= {step.name for step in steps}
+    kept = (service for service in stack_services(view, stack) if service.spec.name in awaited)
+    return steps + [Step(service.spec.name, Action.KEEP, service, service.spec) for service in kept]
+
+
+def _with_replaced_data(history: Sequence[Deployment], target: int) -> set[str]:
+    """The services that a rollback after version ``target`` has started on earlier data.
+
+    No spec shows that change, so a later rollback would succeed while they crash by it.
+    """
+    names = set[str]()
+    for version in history:
+        if version.number > target and version.data and version.data.has_replaced_data:
+            names.update(version.services)
+    return names
 
 
 def _untried_services(view: StoreView, stack: str, written: Container[str]) -> list[Step]:
@@ -221,10 +235,12 @@ def _undoing_step(view: StoreView, stack: str, name: str, undone: Sequence[Servi
 
 
 def _with_spec(step: Step, spec: ServiceSpec) -> Step:
-    """A copy of a step with this target spec; a no-op if the service has that spec already."""
+    """A copy of a step with this target spec; a no-op if the service needs no write to get it."""
     if step.action in JOB_WRITES:
         return step._replace(spec=spec)
-    is_done = step.service and spec == step.service.spec and not step.service.is_paused
+    service = step.service
+    # With a paused update or in a canary step, some replicas would never get the spec.
+    is_done = service and spec == service.spec and not (service.is_paused or service.release)
     return step._replace(spec=spec, action=Action.KEEP if is_done else step.action)
 
 

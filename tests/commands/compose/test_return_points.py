@@ -94,6 +94,22 @@ def test_a_failed_migration_names_the_command_and_nothing_returns_by_itself(site
     site.assert_returned(at_point, replaced)
 
 
+@pytest.mark.parametrize("version", [1, 2])
+def test_no_rollback_succeeds_while_an_unchanged_service_crashes_on_the_returned_data(
+    site, version
+):
+    site.update(WEB="writes:1")
+    engine = site.engines["shop_uploads"]
+    engine.programs["writes:1"] = "crashes"
+    site.run(ROLL_BACK, 9)
+    assert "did not return" in site.run(f"compose rollback --to {version}", 9).err
+    del engine.programs["writes:1"]
+    for container in engine.containers.values():  # a Compose service keeps it through crashes
+        container["Program"] = None
+    site.run(f"compose rollback --to {version}")
+    assert site.running() == ["db", "web"]
+
+
 def test_after_failed_corrections_the_data_returns_to_before_the_first_try(site):
     site.cluster.add_images("crashes:2", "crashes:3", "crashes:4")
     site.update(9, MIGRATION="crashes:1")

@@ -141,6 +141,44 @@ def test_the_error_and_status_leave_the_choice_of_a_version_to_the_user_after_a_
     assert shop.running_images("web") == ["app:2"]
 
 
+IN_STEPS = {"replicas": 2, "labels": {"swarmlet.update.steps": "50%:manual,100%"}}
+
+
+def release(shop, image):
+    """Deploy an image up to the step that waits for a promotion."""
+    deploy(shop, image, deploy=IN_STEPS)
+    assert len(set(shop.running_images("web"))) == 2
+
+
+def test_a_rollback_ends_a_release_in_steps_that_brings_the_same_settings(shop):
+    deploy(shop, "app:1", deploy=IN_STEPS)
+    release(shop, "app:2")
+    shop.run("service promote --full shop_web")
+    release(shop, "app:1")
+    assert "back at version 1" in shop.run(f"{ROLLBACK} --to 1 --timeout 5m").err
+    assert shop.running_images("web") == ["app:1"] * 2
+    shop.cluster.sleep(100)
+    assert shop.running_images("web") == ["app:1"] * 2
+    assert shop.history()[0]["State"] == "succeeded"
+
+
+def test_a_rollback_to_the_version_of_a_waiting_release_does_not_promote_it(shop):
+    deploy_both(shop, "app:1", "app:1", deploy=IN_STEPS)
+    deploy_both(shop, "app:2", "app:1", deploy=IN_STEPS)
+    deploy_both(shop, "app:2", "app:3", deploy=IN_STEPS)
+    take(shop, [100, "service scale -d shop_web=4", 100, f"{ROLLBACK} --to 2 --timeout 5m", 100])
+    assert shop.images()["db"] == "app:1"
+    assert set(shop.running_images("web")) == {"app:1", "app:2"}
+
+
+def test_a_repeated_rollback_does_not_bring_back_a_release_that_was_never_promoted(shop):
+    deploy(shop, "app:1", deploy=IN_STEPS)
+    release(shop, "app:2")
+    assert "back at version 1" in shop.run(ROLLBACK).err
+    assert "as in version 1 already" in shop.run(ROLLBACK).err
+    assert shop.running_images("web") == ["app:1"] * 2
+
+
 def test_a_failed_rollback_names_the_service_that_it_has_not_removed(shop):
     deploy(shop, "app:1")
     deploy_both(shop, "app:2", "app:3")
