@@ -13,6 +13,7 @@ from swarmlet.control.decision import without_rpc_prefix
 from swarmlet.control.images.logins import login_for
 from swarmlet.control.stacks.running import running_stack
 from swarmlet.control.stacks.verdict import is_new_version
+from swarmlet.control.task_template import makes_same_containers
 from swarmlet.control.volumes.other_writers import rollback_holder
 from swarmlet.errors import NotFound, SwarmletError
 from swarmlet.model.api.plan_routes import StepRequest
@@ -468,6 +469,14 @@ def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: 
 # --- commands -----------------------------------------------------------------------------------
 
 
+def _aborts_release(service: Service, spec: ServiceSpec) -> bool:
+    """Whether the tasks from before a release in steps serve this spec, so only its canaries go.
+
+    With any other spec, that would stop those tasks and the canaries together.
+    """
+    return service.release is not None and makes_same_containers(service.stable.spec, spec)
+
+
 def command(
     view: StoreView, step: Step, rollback: Deployment, new_id: str, now: Instant
 ) -> ServiceWrite:
@@ -484,7 +493,7 @@ def command(
         new = replace(old, spec=spec, registry_auth=step.registry_auth)
         if step.action is Action.STOP_JOB:
             new = replace(new, job_status=replace(old.job_status, is_stopped=True))
-    elif spec.rollback_config is not None or old.release or stays_sidecar(step):
+    elif spec.rollback_config is not None or _aborts_release(old, spec) or stays_sidecar(step):
         new = updater.with_previous_spec(old, now, spec, reason)
         new = fallback.with_fallback(view, old, new, now)
         new = replace(new, registry_auth=step.registry_auth)

@@ -1,5 +1,6 @@
 """Which settings a rollback brings back, whatever was done by hand between the versions."""
 
+import json
 import re
 
 import pytest
@@ -160,6 +161,35 @@ def test_a_rollback_ends_a_release_in_steps_that_brings_the_same_settings(shop):
     shop.cluster.sleep(100)
     assert shop.running_images("web") == ["app:1"] * 2
     assert shop.history()[0]["State"] == "succeeded"
+
+
+@pytest.mark.parametrize("canary", ["app:1", "app:3"])
+def test_a_rollback_past_the_stable_tasks_of_a_release_follows_its_update_config(shop, canary):
+    settings = IN_STEPS | {"replicas": 1, "update_config": {"order": "start-first"}}
+    deploy(shop, "app:1", deploy=settings)
+    deploy(shop, "app:2", deploy=settings)
+    shop.run("service promote --full shop_web")
+    deploy(shop, canary, deploy=settings)
+    running = len(shop.containers("web"))
+    shop.take_events()
+    take(shop, [f"{ROLLBACK} --to 1 --timeout 5m", 100])
+    for event in shop.take_events():
+        running += {"start web": 1, "stop web": -1}.get(event, 0)
+        assert running > 0
+    assert running == 1
+    assert shop.running_images("web") == ["app:1"]
+
+
+def test_a_rollback_after_an_automatic_one_does_not_promote_the_release_that_it_skipped(shop):
+    deploy_both(shop, "app:1", "app:1", deploy=IN_STEPS)
+    deploy_both(shop, "app:2", "app:1", deploy=IN_STEPS)
+    shop.cluster.sleep(400)  # so the next deployment builds on this one
+    write_both(shop, "app:2", "crashes:1", deploy=IN_STEPS | {"replicas": 3})
+    shop.write(json.loads(shop.file.read_text()) | {"x-swarmlet": {"atomic": True}})
+    shop.run("compose -p shop up --wait", 9)
+    assert shop.history()[0]["ReturnsTo"] == 2
+    shop.run(ROLLBACK)
+    assert set(shop.running_images("web")) == {"app:1"}
 
 
 def test_a_rollback_to_the_version_of_a_waiting_release_does_not_promote_it(shop):
