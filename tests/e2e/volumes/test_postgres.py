@@ -276,7 +276,7 @@ def test_a_setting_with_which_only_the_running_server_works_fails_the_trial(db, 
     db.run("psql", '--dbname=odd "name"', f"--command={fake}")
     db.sql("alter system set work_mem = '6MB'", "select pg_reload_conf()")  # so that a trial is due
     db.wait_says('its image lacks the extension by_hand of database odd "name"')
-    db.wait_no_trial_volume()
+    assert "swarmlet-verify" not in db.cluster.engine(db.other_host, "volume", "ls").stdout
 
 
 @pytest.mark.release
