@@ -246,10 +246,10 @@ class Engine:
         return str(response["Id"])
 
     async def create_shielded(self, name: str, body: Mapping[str, Json]) -> str:
-        """Like :meth:`create`, for a caller that removes the container when it is cancelled.
+        """Create a container, and delay a cancellation until the engine has answered.
 
-        The cancellation waits for the answer. Else the engine would go on, and finish the container
-        after that removal.
+        An engine finishes a request whose client has gone. The container could else appear after
+        the cancelled caller has cleaned up, and stay for ever.
         """
         with trio.CancelScope(shield=True):
             container_id = await self.create(name, body)

@@ -40,7 +40,7 @@ def stack_command(stack: str, deployed: Iterable[ServiceSpec], words: str) -> st
 
 
 def failed_rollback_advice(stack: str, deployed: Sequence[ServiceSpec]) -> str:
-    """What to do after a failed rollback.
+    """The advice that the error and ``status`` give after a stack's rollback has failed.
 
     It names no version, because each could replace the tasks that still serve: the rollback's
     target has just failed, and the undone version may be broken, or unable to read the data.

@@ -28,7 +28,7 @@ def engine(doomed_host):
 
 
 async def cancel_at_each_request(work):
-    """Run ``work(n)`` and cancel it when it has sent its request n, until it needs fewer."""
+    """Run ``work`` repeatedly, and cancel it after its first engine request, its second, etc."""
     read_response = EngineConnection.read_response
 
     async def cancel_and_read(connection, *args, **options):
@@ -52,7 +52,9 @@ def leftovers(host):
     return (containers + host.docker("volume", "ls", "--quiet").stdout).decode().split()
 
 
-async def test_a_cancelled_trial_of_a_service_leaves_nothing(engine, doomed_host, tmp_path):
+async def test_a_cancelled_backup_verification_leaves_no_container_or_volume(
+    engine, doomed_host, tmp_path
+):
     storage = VolumeStorage(engine, VolumeLedger(tmp_path / "volumes.json"))
     containers = IsolatedContainers(engine, ImagePuller(engine), PayloadStore(tmp_path / "files"))
     service = task(mounts=(Mount(type="volume", source="data", target="/data"),))
@@ -71,7 +73,7 @@ async def test_a_cancelled_trial_of_a_service_leaves_nothing(engine, doomed_host
     assert leftovers(doomed_host) == []
 
 
-async def test_a_cancelled_program_of_a_database_leaves_nothing(engine, doomed_host):
+async def test_a_cancelled_postgres_tool_leaves_no_container(engine, doomed_host):
     runner = ProgramRunner(engine)
 
     async def run(number):

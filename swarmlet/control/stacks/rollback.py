@@ -134,16 +134,17 @@ def plan(
         steps.append(step)
     steps += _untried_services(view, stack, {step.name for step in steps})
     awaited = {service.spec.name for service in held_for_job(view, stack)}
-    awaited |= _with_replaced_data(history, target)
+    awaited |= _services_on_restored_data(history, target)
     awaited -= {step.name for step in steps}
     kept = (service for service in stack_services(view, stack) if service.spec.name in awaited)
     return steps + [Step(service.spec.name, Action.KEEP, service, service.spec) for service in kept]
 
 
-def _with_replaced_data(history: Sequence[Deployment], target: int) -> set[str]:
-    """The services that a rollback after version ``target`` has started on earlier data.
+def _services_on_restored_data(history: Sequence[Deployment], target: int) -> set[str]:
+    """The names of the services that a ``rollback --with-data`` has restarted since ``target``.
 
-    No spec shows that change, so a later rollback would succeed while they crash by it.
+    Their specs may be unchanged. A rollback must still wait for them, or it would succeed while
+    they crash on the restored data.
     """
     names = set[str]()
     for version in history:
@@ -470,9 +471,9 @@ def allocation_problem(view: StoreView, step: Step, steps: Sequence[Step], now: 
 
 
 def _aborts_release(service: Service, spec: ServiceSpec) -> bool:
-    """Whether the tasks from before a release in steps serve this spec, so only its canaries go.
+    """Whether going back to ``spec`` only removes a release's canaries, and keeps the old tasks.
 
-    With any other spec, that would stop those tasks and the canaries together.
+    Any other spec needs an update: an abort would stop the old tasks and the canaries together.
     """
     return service.release is not None and makes_same_containers(service.stable.spec, spec)
 

@@ -56,8 +56,8 @@ def _target_of_repetition(history: Sequence[Deployment]) -> int | None:
     if rollback is not last:
         return rollback.returns_to if _has_crossed(last, rollback) else None
     if last.author == THE_CLUSTER:
-        # It undoes only one deployment, so it may have returned to a version that never succeeded.
-        # It has skipped the bad settings of that one, which a user's rollback would restore.
+        # An automatic rollback may return to a version that never succeeded, without its bad
+        # settings. A user's rollback to the same version would restore them.
         good = {each.number for each in history if each.state is DeploymentState.SUCCEEDED}
         return last.returns_to if last.returns_to in good else None
     return last.returns_to if last.state.is_open else None

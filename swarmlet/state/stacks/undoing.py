@@ -1,4 +1,4 @@
-"""The command that advice names for undoing an update in a Compose project."""
+"""Chooses the rollback command to advise after a failed update in a Compose project."""
 
 from swarmlet.model.objects import Service
 from swarmlet.model.specs import stack_of

@@ -146,12 +146,12 @@ IN_STEPS = {"replicas": 2, "labels": {"swarmlet.update.steps": "50%:manual,100%"
 
 
 def release(shop, image):
-    """Deploy an image up to the step that waits for a promotion."""
+    """Deploy an image as a canary, which runs beside the old tasks until it is promoted."""
     deploy(shop, image, deploy=IN_STEPS)
     assert len(set(shop.running_images("web"))) == 2
 
 
-def test_a_rollback_ends_a_release_in_steps_that_brings_the_same_settings(shop):
+def test_a_rollback_does_not_wait_for_a_canary_that_already_runs_the_target_image(shop):
     deploy(shop, "app:1", deploy=IN_STEPS)
     release(shop, "app:2")
     shop.run("service promote --full shop_web")
@@ -164,7 +164,7 @@ def test_a_rollback_ends_a_release_in_steps_that_brings_the_same_settings(shop):
 
 
 @pytest.mark.parametrize("canary", ["app:1", "app:3"])
-def test_a_rollback_past_the_stable_tasks_of_a_release_follows_its_update_config(shop, canary):
+def test_a_rollback_to_an_older_version_during_a_canary_step_keeps_a_task_running(shop, canary):
     settings = IN_STEPS | {"replicas": 1, "update_config": {"order": "start-first"}}
     deploy(shop, "app:1", deploy=settings)
     deploy(shop, "app:2", deploy=settings)
@@ -192,7 +192,7 @@ def test_a_rollback_after_an_automatic_one_does_not_promote_the_release_that_it_
     assert set(shop.running_images("web")) == {"app:1"}
 
 
-def test_a_rollback_to_the_version_of_a_waiting_release_does_not_promote_it(shop):
+def test_rolling_back_only_the_database_leaves_another_services_canary_unpromoted(shop):
     deploy_both(shop, "app:1", "app:1", deploy=IN_STEPS)
     deploy_both(shop, "app:2", "app:1", deploy=IN_STEPS)
     deploy_both(shop, "app:2", "app:3", deploy=IN_STEPS)
