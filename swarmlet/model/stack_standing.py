@@ -51,8 +51,7 @@ class StackStanding(_Record, frozen=True, kw_only=True):
     wanted: tuple[WantedVersion, ...] = ()
     #: The version that the newest one builds on: the last that was not interrupted or taken back.
     base: int = 0
-    #: The last version that was written whole and without canary steps, and was replaced before it
-    #: was judged; or 0.
+    #: The last version that was written whole, and was replaced before it was judged; or 0.
     unjudged: int = 0
     #: The versions in which the stack was a mix of two releases.
     mixed: tuple[int, ...] = ()

@@ -28,7 +28,7 @@ from swarmlet.model.https.routes import (
     with_guards_of,
 )
 from swarmlet.model.objects import THE_CLUSTER, Config, Secret, Service
-from swarmlet.model.releases import PROMOTE
+from swarmlet.model.releases import PROMOTE, STEPS
 from swarmlet.model.schedules.labels import has_schedule, is_unscheduled_job
 from swarmlet.model.secret_files import is_unpacked
 from swarmlet.model.sidecars import main_name
@@ -76,6 +76,8 @@ class Step(NamedTuple):
     passes_over: int = 0
     #: It restores a spec that never worked: its user has named it, or there is no earlier one.
     has_never_worked: bool = False
+    #: It gives all replicas a spec that has not come through the steps of its canary release.
+    promotes: bool = False
 
     @property
     def restored(self) -> ServiceSpec | None:
@@ -129,6 +131,9 @@ def plan(
             passes_over = version.number
         step = _undoing_step(view, stack, name, [change for _, change in writes[first:]])
         step = step._replace(passes_over=passes_over, has_never_worked=failed is not None)
+        # The spec that has created a service was no release, whatever its labels say.
+        if failed is not None and writes[failed][1].before and step.restored:
+            step = step._replace(promotes=STEPS.name in step.restored.labels)
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)

@@ -2,43 +2,58 @@
 
 from collections.abc import Sequence
 
+from swarmlet.control.stacks.rollback import plan
 from swarmlet.errors import FailedPrecondition
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.stack_planning.history import make_a_difference
+from swarmlet.model.stack_standing import StackStanding
 from swarmlet.model.stacks import Deployment
 from swarmlet.state.stacks.deployments import advised_command, last_announced
 from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.store import StoreView
 
 
-def default_target(view: StoreView, stack: str) -> int:
-    """The last proven version that differs from the present one. Raises FailedPrecondition."""
+def default_target(view: StoreView, stack: str, *, with_data: bool = False) -> int:
+    """The last proven version that differs from the present one. Raises FailedPrecondition.
+
+    It is never one whose return would promote a canary release: only its user may name that.
+    """
     history = view.deployments.get(stack, ())
     if len(history) < 2:
         raise FailedPrecondition(
             f"stack {stack} has no earlier version",
             advice=f"to remove the stack: {advised_command(view, stack, 'rm')}",
         )
-    standing = standing_of(view, stack)
-    if repeated := _target_of_repetition(history):
-        return repeated
+    candidates = _candidates(history, standing_of(view, stack))
+    if with_data and history[-1].returns_to:
+        # Who has returned the program in vain, or repeats the command, means the same version.
+        # Any other would take more data back.
+        candidates = [history[-1].returns_to]
+    reason = f"stack {stack} has no earlier version that succeeded"
+    for target in filter(None, candidates):
+        steps = plan(view, stack, history, target, automatic=False)
+        if not (promoted := [step.name for step in steps if step.promotes]):
+            return target
+        reason = f"a rollback to version {target} would promote the release of {promoted[0]}"
+    raise FailedPrecondition(
+        reason, advice=f"choose one with --to from {advised_command(view, stack, 'history')}"
+    )
+
+
+def _candidates(history: Sequence[Deployment], standing: StackStanding) -> list[int | None]:
+    """The versions that a rollback may mean, the best first. 0 and None stand for no version."""
     last = history[-1]
-    target = standing.last_proven
-    since = (version for version in history if version.number > target)
+    repeated = _target_of_repetition(history)
+    proven = standing.last_proven
+    since = (version for version in history if version.number > proven)
     # The cluster's rollback only ends a failed deployment. To go further would undo a good one.
     is_finished = standing.wanted_in(last.number) is None and last.author != THE_CLUSTER
-    if target and is_finished and not make_a_difference(since):
+    if proven and is_finished and not make_a_difference(since):
         # The stack has these settings, so they are what its user wants to be rid of.
         earlier = standing.proven_before(standing.proven[-1].first)
-        target = earlier or standing.unjudged or standing.proven_before(last.number)
-    target = target or standing.unjudged
-    if not target:
-        raise FailedPrecondition(
-            f"stack {stack} has no earlier version that succeeded",
-            advice=f"choose one with --to from {advised_command(view, stack, 'history')}",
-        )
-    return target
+        return [repeated, earlier, standing.unjudged, standing.proven_before(last.number)]
+    return [repeated, proven, standing.unjudged]
 
 
 def automatic_target(view: StoreView, stack: str) -> int:

@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Sequence
 
 from swarmlet.control.https.route_notes import write_warnings
+from swarmlet.control.releases.status import step_name
 from swarmlet.control.stacks.rollback import Step
 from swarmlet.model.deployment_states import Action, DeploymentState
 from swarmlet.model.naming import IMAGE_ID, IMAGE_LABEL
@@ -39,6 +40,7 @@ def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step])
             elif _may_leave_data(view, spec):
                 yield f"{step.name} has no volume policy: it may start on a node without its data"
     yield from _lasting_failures(view, stack, steps)
+    yield from _lasting_releases(view, stack, steps)
 
 
 def _undone_settings(view: StoreView, stack: str, target: Deployment) -> Iterator[str]:
@@ -67,6 +69,8 @@ def _about_failed_settings(view: StoreView, stack: str, target: int, step: Step)
         yield f"{step.name} gets its settings from before version {step.passes_over}: {failure}"
     elif step.has_never_worked and step.restored and has_returned:
         yield f"the automatic rollback has given {step.name} earlier settings: {failure}"
+    elif step.promotes:
+        yield f"{step.name} had not finished its release in version {target}; all replicas get it"
     elif step.has_never_worked:
         yield f"{step.name} gets settings that had failed or not come up"
     elif step.restored and view.deployments.run_to_outlast(step.restored):
@@ -87,6 +91,18 @@ def _lasting_failures(view: StoreView, stack: str, steps: Sequence[Step]) -> Ite
                 command = advised_command(view, stack, f"rollback --to {earlier}")
                 advice = f"to undo its version {own.number} too: {command}"
         yield f"{name} has failed, and this rollback does not change it; {advice}"
+
+
+def _lasting_releases(view: StoreView, stack: str, steps: Sequence[Step]) -> Iterator[str]:
+    """Name the services that stay in a canary step, and so go on running two versions."""
+    reached = {step.name for step in steps}
+    for service in sorted(stack_services(view, stack), key=lambda each: each.spec.name):
+        name = service.spec.name
+        if name not in reached and service.release is not None:
+            yield (
+                f"{name} stays in {step_name(service)} of its release, which this rollback does "
+                f"not undo; swarmlet service why {name}"
+            )
 
 
 def _may_leave_data(view: StoreView, spec: ServiceSpec) -> bool:

@@ -283,11 +283,8 @@ async def _roll_back(call: ApiCall, body: RollbackBody) -> RollbackPlan:
     view = await fresh_view(call)
     history = _history(view, call)
     target = body.to
-    if target is None and body.with_data and history:
-        # Who has returned the program in vain, or repeats the command, means the same version.
-        target = history[-1].returns_to or None
     if target is None:
-        target = default_target(view, stack)
+        target = default_target(view, stack, with_data=body.with_data)
     if target or not body.dry_run:
         rollback.require_version(view, stack, target)
     # Another rollback would start the services before their data is back.

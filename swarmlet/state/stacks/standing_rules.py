@@ -94,8 +94,6 @@ def version_ended(standing: StackStanding, history: History, version: Deployment
             standing = _without_wanted(standing, lambda number: number == version.number)
         elif wanted or version.is_rollback:
             return standing  # what was cut short is a mix, which nobody has asked for
-        if has_release_steps(version):
-            return standing  # a rollback to it would skip the steps that it has not passed
         return replace(standing, unjudged=version.number)
     standing = _without_wanted(standing, lambda number: number == version.number)
     if wanted and wanted.is_uncertain:

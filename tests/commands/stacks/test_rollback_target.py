@@ -163,9 +163,12 @@ def test_a_rollback_does_not_wait_for_a_canary_that_already_runs_the_target_imag
     assert shop.history()[0]["State"] == "succeeded"
 
 
+@pytest.mark.parametrize("config", ["update_config", "rollback_config"])
 @pytest.mark.parametrize("canary", ["app:1", "app:3"])
-def test_a_rollback_to_an_older_version_during_a_canary_step_keeps_a_task_running(shop, canary):
-    settings = IN_STEPS | {"replicas": 1, "update_config": {"order": "start-first"}}
+def test_a_rollback_to_an_older_version_during_a_canary_step_keeps_a_task_running(
+    shop, canary, config
+):
+    settings = IN_STEPS | {"replicas": 1, config: {"order": "start-first"}}
     deploy(shop, "app:1", deploy=settings)
     deploy(shop, "app:2", deploy=settings)
     shop.run("service promote --full shop_web")
@@ -188,6 +191,8 @@ def test_a_rollback_after_an_automatic_one_does_not_promote_the_release_that_it_
     shop.write(json.loads(shop.file.read_text()) | {"x-swarmlet": {"atomic": True}})
     shop.run("compose -p shop up --wait", 9)
     assert shop.history()[0]["ReturnsTo"] == 2
+    refused = shop.run(f"{ROLLBACK} --with-data --yes", 1).err
+    assert "version 2 would promote the release of shop_web" in refused
     shop.run(ROLLBACK)
     assert set(shop.running_images("web")) == {"app:1"}
 
@@ -196,9 +201,29 @@ def test_rolling_back_only_the_database_leaves_another_services_canary_unpromote
     deploy_both(shop, "app:1", "app:1", deploy=IN_STEPS)
     deploy_both(shop, "app:2", "app:1", deploy=IN_STEPS)
     deploy_both(shop, "app:2", "app:3", deploy=IN_STEPS)
-    take(shop, [100, "service scale -d shop_web=4", 100, f"{ROLLBACK} --to 2 --timeout 5m", 100])
+    take(shop, [100, "service scale -d shop_web=4", 100])
+    warning = "shop_web stays in step 1 of 1 (50%) of its release"
+    assert warning in shop.run(f"{ROLLBACK} --to 2 --timeout 5m").err
+    shop.cluster.sleep(100)
     assert shop.images()["db"] == "app:1"
     assert set(shop.running_images("web")) == {"app:1", "app:2"}
+
+
+def test_a_rollback_that_names_an_unfinished_release_warns_that_all_replicas_get_it(shop):
+    deploy(shop, "app:1", deploy=IN_STEPS)
+    release(shop, "app:2")
+    assert "release" not in shop.run(ROLLBACK).err
+    warned = shop.run(f"{ROLLBACK} --to 2").err
+    assert "shop_web had not finished its release in version 2; all replicas get it" in warned
+    assert shop.running_images("web") == ["app:2"] * 2
+
+
+def test_a_rollback_returns_to_a_first_version_with_steps_that_was_replaced_at_once(shop):
+    shop.deploy({"services": {"web": {"image": "app:1", "deploy": IN_STEPS}}}, "--detach")
+    shop.deploy({"services": {"web": {"image": "crashes:1"}}}, status=9)
+    assert shop.history()[-1]["State"] == "superseded"
+    assert "back at version 1" in shop.run("stack rollback shop").err
+    assert shop.running_images("web") == ["app:1"] * 2
 
 
 def test_a_repeated_rollback_does_not_bring_back_a_release_that_was_never_promoted(shop):
