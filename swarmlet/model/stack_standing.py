@@ -67,6 +67,10 @@ class StackStanding(_Record, frozen=True, kw_only=True):
         """The last version in which the whole stack has worked; 0 if there is none."""
         return self.proven[-1].last if self.proven else 0
 
+    def is_proven(self, number: int) -> bool:
+        """Whether this version is the first or the last proof of some settings."""
+        return any(number in {each.first, each.last} for each in self.proven)
+
     def proven_before(self, number: int) -> int:
         """The last proven version before this one; 0 if there is none."""
         known = (each for proven in self.proven for each in (proven.first, proven.last))

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from swarmlet.model.deployment_states import DeploymentState
 from swarmlet.model.objects import Author
@@ -33,6 +34,19 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     stopped_at: Instant = Instant(0)
     #: :attr:`.VersionOutcome.run_to_outlast` of ``before``, when it was replaced. Since format 11.
     run_to_outlast: int = 0
+    #: If only the canaries of a release had ``before``: the spec of the other tasks, and its
+    #: registry login. Since format 11.
+    stable: bytes = b""
+    stable_auth: str = ""
+
+    def edited(self, edit: Callable[[ServiceSpec], ServiceSpec]) -> "ServiceChange":
+        """A copy in which each spec has been edited."""
+        return replace(
+            self,
+            before=edit_encoded(edit, self.before),
+            after=edit_encoded(edit, self.after),
+            stable=edit_encoded(edit, self.stable),
+        )
 
 
 def edit_encoded(edit: Callable[[ServiceSpec], ServiceSpec], encoded: bytes) -> bytes:

@@ -136,7 +136,7 @@ def _reconstructed_claims(view: StoreView, _index: int) -> dict[str, Claims]:
     changes = (
         c for history in view.deployments.values() for d in history for c in d.changes.values()
     )
-    encoded = {spec for change in changes for spec in (change.before, change.after)}
+    encoded = {spec for change in changes for spec in (change.before, change.after, change.stable)}
     specs = [*(s.spec for s in view.services()), *filter(None, map(decode_spec, encoded))]
     uses = {(kind, name, stack_of(spec)) for spec in specs for kind, name in used_names(spec)}
     clients = view.cluster.api_clients if view.cluster else ()

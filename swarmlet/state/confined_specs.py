@@ -103,8 +103,6 @@ def _mend_deployments(store: Store, stack: str, name: str, mended: _Mend) -> Non
     deployments = list(store.deployments.get(stack, ()))
     for index, deployment in enumerate(deployments):
         if change := deployment.changes.get(name):
-            before = edit_encoded(mended, change.before)
-            after = edit_encoded(mended, change.after)
-            change = replace(change, before=before, after=after)
+            change = change.edited(mended)
             deployments[index] = replace(deployment, changes=deployment.changes | {name: change})
             store.put(store.deployments, stack, tuple(deployments))

@@ -145,7 +145,8 @@ SINCE: Final[dict[type[msgspec.Struct], dict[str, int]]] = {
     RouteRecord: dict.fromkeys(("options", "passwords", "guarded_port"), V0_4)
     | {"newer_options": V0_5},
     Service: {"scaling": V0_2, "spares_machines": V0_7},
-    ServiceChange: {"stopped_at": V0_6, "run_to_outlast": V0_7},
+    ServiceChange: {"stopped_at": V0_6}
+    | dict.fromkeys(("run_to_outlast", "stable", "stable_auth"), V0_7),
     StoredImage: dict.fromkeys(("architectures", "open_to", "built_for"), V0_5),
     UpdateStatus: {
         "release": V0_2,

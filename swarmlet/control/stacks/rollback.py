@@ -28,7 +28,7 @@ from swarmlet.model.https.routes import (
     with_guards_of,
 )
 from swarmlet.model.objects import THE_CLUSTER, Config, Secret, Service
-from swarmlet.model.releases import PROMOTE, STEPS
+from swarmlet.model.releases import PROMOTE
 from swarmlet.model.schedules.labels import has_schedule, is_unscheduled_job
 from swarmlet.model.secret_files import is_unpacked
 from swarmlet.model.sidecars import main_name
@@ -58,6 +58,8 @@ from swarmlet.state.tables import NamedTable
 from swarmlet.state.task_claims import has_completed
 
 Needs = Mapping[str, Sequence[Dependency]]
+#: The changes of one service, each with its version; the oldest first.
+_Writes = Sequence[tuple[Deployment, ServiceChange]]
 
 #: The actions that write a job without running it, and all that write a service.
 JOB_WRITES: Final = frozenset({Action.STOP_JOB, Action.RESTORE_JOB})
@@ -76,7 +78,9 @@ class Step(NamedTuple):
     passes_over: int = 0
     #: It restores a spec that never worked: its user has named it, or there is no earlier one.
     has_never_worked: bool = False
-    #: It gives all replicas a spec that has not come through the steps of its canary release.
+    #: In the target version, the service was in a step of a canary release.
+    was_in_release: bool = False
+    #: All replicas get the spec of that release, because its user has named the version.
     promotes: bool = False
 
     @property
@@ -116,24 +120,9 @@ def plan(
             changes.setdefault(name, []).append((deployment, change))
     steps = []
     for name, writes in sorted(changes.items()):
-        first = sum(deployment.number <= target for deployment, _ in writes)
-        if first == len(writes):
+        if writes[-1][0].number <= target:
             continue
-        passes_over = 0
-        while (failed := _failed_write(writes, first)) is not None:
-            version, change = writes[failed]
-            # A version that has only scaled or labelled the spec does not ask for it.
-            asks_for_it = version.state is DeploymentState.FAILED or is_new_version(change)
-            is_wanted = not automatic and version.number == target and asks_for_it
-            if is_wanted or not change.before:  # a new service has no earlier spec
-                break
-            first = failed
-            passes_over = version.number
-        step = _undoing_step(view, stack, name, [change for _, change in writes[first:]])
-        step = step._replace(passes_over=passes_over, has_never_worked=failed is not None)
-        # The spec that has created a service was no release, whatever its labels say.
-        if failed is not None and writes[failed][1].before and step.restored:
-            step = step._replace(promotes=STEPS.name in step.restored.labels)
+        step = _returning_step(view, stack, name, writes, target, automatic=automatic)
         if automatic and step.restored and step.service:
             step = _with_spec(step, with_guards_of(step.restored, step.service.spec))
         steps.append(step)
@@ -143,6 +132,34 @@ def plan(
     awaited -= {step.name for step in steps}
     kept = (service for service in stack_services(view, stack) if service.spec.name in awaited)
     return steps + [Step(service.spec.name, Action.KEEP, service, service.spec) for service in kept]
+
+
+def _returning_step(
+    view: StoreView, stack: str, name: str, writes: _Writes, target: int, *, automatic: bool
+) -> Step:
+    """The step of a service that was written after version ``target``."""
+    first = sum(deployment.number <= target for deployment, _ in writes)
+    was_in_release = bool(writes[first][1].stable)
+    passes_over = 0
+    while (failed := _failed_write(writes, first)) is not None:
+        version, change = writes[failed]
+        # A version that has only scaled or labelled the spec does not ask for it.
+        asks_for_it = version.state is DeploymentState.FAILED or is_new_version(change)
+        is_wanted = not automatic and version.number == target and asks_for_it
+        if is_wanted or not change.before:  # a new service has no earlier spec
+            break
+        first = failed
+        passes_over = version.number
+    oldest, *later = (change for _, change in writes[first:])
+    if oldest.stable and failed is None:
+        # A release may wait for longer than the history keeps the version that has begun it.
+        oldest = replace(oldest, before=oldest.stable, registry_auth=oldest.stable_auth)
+    return _undoing_step(view, stack, name, [oldest, *later])._replace(
+        passes_over=passes_over,
+        has_never_worked=failed is not None,
+        was_in_release=was_in_release,
+        promotes=bool(oldest.stable) and failed is not None,
+    )
 
 
 def _services_on_restored_data(history: Sequence[Deployment], target: int) -> set[str]:
@@ -201,7 +218,7 @@ def remaining_steps(view: StoreView, stack: str, version: Deployment) -> list[St
     ]
 
 
-def _failed_write(writes: Sequence[tuple[Deployment, ServiceChange]], after: int) -> int | None:
+def _failed_write(writes: _Writes, after: int) -> int | None:
     """The index of the write to blame, if the spec that write ``after`` has replaced never worked.
 
     A label or a replica count can succeed while the program from before it is about to fail.

@@ -9,7 +9,7 @@ from swarmlet.model.objects import THE_CLUSTER
 from swarmlet.model.stack_planning.history import make_a_difference
 from swarmlet.model.stack_standing import StackStanding
 from swarmlet.model.stacks import Deployment
-from swarmlet.state.stacks.deployments import advised_command, last_announced
+from swarmlet.state.stacks.deployments import advised_command, last_announced, stack_services
 from swarmlet.state.stacks.standing import standing_of
 from swarmlet.state.store import StoreView
 
@@ -17,7 +17,8 @@ from swarmlet.state.store import StoreView
 def default_target(view: StoreView, stack: str, *, with_data: bool = False) -> int:
     """The last proven version that differs from the present one. Raises FailedPrecondition.
 
-    It is never one whose return would promote a canary release: only its user may name that.
+    An unproven version counts only if it had finished its canary releases. Otherwise the rollback
+    would promote one, or bring back only the other half of that version.
     """
     history = view.deployments.get(stack, ())
     if len(history) < 2:
@@ -25,20 +26,24 @@ def default_target(view: StoreView, stack: str, *, with_data: bool = False) -> i
             f"stack {stack} has no earlier version",
             advice=f"to remove the stack: {advised_command(view, stack, 'rm')}",
         )
-    candidates = _candidates(history, standing_of(view, stack))
+    standing = standing_of(view, stack)
+    candidates = _candidates(history, standing)
     if with_data and history[-1].returns_to:
         # Who has returned the program in vain, or repeats the command, means the same version.
         # Any other would take more data back.
         candidates = [history[-1].returns_to]
     reason = f"stack {stack} has no earlier version that succeeded"
     for target in filter(None, candidates):
-        steps = plan(view, stack, history, target, automatic=False)
-        if not (promoted := [step.name for step in steps if step.promotes]):
+        if standing.is_proven(target):
             return target
-        reason = f"a rollback to version {target} would promote the release of {promoted[0]}"
-    raise FailedPrecondition(
-        reason, advice=f"choose one with --to from {advised_command(view, stack, 'history')}"
-    )
+        steps = plan(view, stack, history, target, automatic=False)
+        if not (unfinished := [step.name for step in steps if step.was_in_release]):
+            return target
+        reason = f"in version {target} of {stack}, {unfinished[0]} had not finished its release"
+    advice = f"choose a version with --to from {advised_command(view, stack, 'history')}"
+    if waiting := sorted(s.spec.name for s in stack_services(view, stack) if s.release):
+        advice = f"to end a release: swarmlet service rollback {waiting[0]}; or {advice}"
+    raise FailedPrecondition(reason, advice=advice)
 
 
 def _candidates(history: Sequence[Deployment], standing: StackStanding) -> list[int | None]:

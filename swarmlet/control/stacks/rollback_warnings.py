@@ -29,7 +29,10 @@ def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step])
     for step in steps:
         if (spec := step.spec) is None:
             continue
-        yield from _about_failed_settings(view, stack, target, step)
+        if step.was_in_release:
+            yield _about_unfinished_release(view, stack, target, step)
+        else:
+            yield from _about_failed_settings(view, stack, target, step)
         if step.action is Action.KEEP and "@" in spec.template.container.image:
             yield from _image_warnings(view, spec)
         elif step.restored:
@@ -60,17 +63,28 @@ def _undone_settings(view: StoreView, stack: str, target: Deployment) -> Iterato
             )
 
 
+def _has_returned(view: StoreView, stack: str, target: int) -> bool:
+    """Whether the cluster has just rolled back to ``target``.
+
+    The command of an atomic deployment prints these warnings then, so they must fit that too.
+    """
+    last = view.deployments[stack][-1]
+    return last.author == THE_CLUSTER and last.returns_to == target
+
+
+def _about_unfinished_release(view: StoreView, stack: str, target: int, step: Step) -> str:
+    result = "all replicas get it" if step.promotes else "the rollback leaves it out"
+    if step.promotes and _has_returned(view, stack, target):
+        result = f"the automatic rollback has left it out, but with --to {target} {result}"
+    return f"{step.name} had not finished its release in version {target}; {result}"
+
+
 def _about_failed_settings(view: StoreView, stack: str, target: int, step: Step) -> Iterator[str]:
     failure = f"those that it had in version {target} had failed or not come up"
-    last = view.deployments[stack][-1]
-    # The command of an atomic deployment prints these warnings after the cluster's rollback.
-    has_returned = last.author == THE_CLUSTER and last.returns_to == target
     if step.passes_over:
         yield f"{step.name} gets its settings from before version {step.passes_over}: {failure}"
-    elif step.has_never_worked and step.restored and has_returned:
+    elif step.has_never_worked and step.restored and _has_returned(view, stack, target):
         yield f"the automatic rollback has given {step.name} earlier settings: {failure}"
-    elif step.promotes:
-        yield f"{step.name} had not finished its release in version {target}; all replicas get it"
     elif step.has_never_worked:
         yield f"{step.name} gets settings that had failed or not come up"
     elif step.restored and view.deployments.run_to_outlast(step.restored):

@@ -80,12 +80,7 @@ class ValueHider:
     def deployment(self, deployment: Deployment) -> Deployment:
         """An entry of a stack's history without values and registry logins."""
         changes = {
-            name: replace(
-                change,
-                before=edit_encoded(self.service_spec, change.before),
-                after=edit_encoded(self.service_spec, change.after),
-                registry_auth="",
-            )
+            name: replace(change.edited(self.service_spec), registry_auth="", stable_auth="")
             for name, change in deployment.changes.items()
         }
         return replace(deployment, changes=changes)

@@ -93,7 +93,8 @@ def earlier_specs(view: StoreView, stack: str) -> Iterator[ServiceSpec]:
     """All specs that a rollback of the stack can bring back."""
     history = () if is_removed(view, stack) else view.deployments.get(stack, ())
     for deployment in history[1:]:
-        yield from filter(None, (decode_spec(c.before) for c in deployment.changes.values()))
+        for change in deployment.changes.values():
+            yield from filter(None, map(decode_spec, (change.stable, change.before)))
 
 
 def earlier_networks(view: StoreView) -> set[str]:
@@ -284,7 +285,8 @@ def _trimmed_history(
     size = 0
     versions = 0
     for count, deployment in enumerate(reversed(history), 1):
-        size += sum(len(c.before) + len(c.after) for c in deployment.changes.values())
+        changes = deployment.changes.values()
+        size += sum(len(c.before) + len(c.after) + len(c.stable) for c in changes)
         origins = filter(None, (deployment.origin, *deployment.service_origins.values()))
         size += sum(len(msgspec.msgpack.encode(origin)) for origin in origins)
         # Failed atomic deployments and their rollbacks do not count as versions, or a pipeline that
@@ -475,6 +477,7 @@ def _initial_change(store: Store, old: Service | None) -> ServiceChange:
     stopped_at = store.stopped.get(old.id) if store.effective_format >= formats.V0_6 else None
     is_unfinished = bool(old.update_status and old.update_status.state in _UNFINISHED_UPDATES)
     is_untried = is_unfinished and not is_judged(store, old)
+    stable = old.stable if old.release and store.effective_format >= formats.V0_7 else None
     return ServiceChange(
         networks={network.id: network.spec.name for network in networks if network},
         before=msgspec.msgpack.encode(old.spec),
@@ -482,6 +485,8 @@ def _initial_change(store: Store, old: Service | None) -> ServiceChange:
         was_updating=is_untried or has_never_worked(store, old),
         stopped_at=stopped_at or Instant(0),
         run_to_outlast=run_to_outlast(store, old),
+        stable=msgspec.msgpack.encode(stable.spec) if stable else b"",
+        stable_auth=stable.registry_auth if stable else "",
     )
 
 

@@ -4,6 +4,7 @@ import json
 import re
 
 import pytest
+from swarmlet.state.stacks import deployments
 
 from tests.commands.outages import crash_after, crash_for
 from tests.sim.cluster.engine import LISTENS_AFTER
@@ -151,6 +152,11 @@ def release(shop, image):
     assert len(set(shop.running_images("web"))) == 2
 
 
+def fail_atomically(shop):
+    shop.write(json.loads(shop.file.read_text()) | {"x-swarmlet": {"atomic": True}})
+    return shop.run("compose -p shop up --wait", 9)
+
+
 def test_a_rollback_does_not_wait_for_a_canary_that_already_runs_the_target_image(shop):
     deploy(shop, "app:1", deploy=IN_STEPS)
     release(shop, "app:2")
@@ -188,11 +194,10 @@ def test_a_rollback_after_an_automatic_one_does_not_promote_the_release_that_it_
     deploy_both(shop, "app:2", "app:1", deploy=IN_STEPS)
     shop.cluster.sleep(400)  # so the next deployment builds on this one
     write_both(shop, "app:2", "crashes:1", deploy=IN_STEPS | {"replicas": 3})
-    shop.write(json.loads(shop.file.read_text()) | {"x-swarmlet": {"atomic": True}})
-    shop.run("compose -p shop up --wait", 9)
+    assert "the automatic rollback has left it out" in fail_atomically(shop).err
     assert shop.history()[0]["ReturnsTo"] == 2
     refused = shop.run(f"{ROLLBACK} --with-data --yes", 1).err
-    assert "version 2 would promote the release of shop_web" in refused
+    assert "in version 2 of shop, shop_web had not finished its release" in refused
     shop.run(ROLLBACK)
     assert set(shop.running_images("web")) == {"app:1"}
 
@@ -216,6 +221,57 @@ def test_a_rollback_that_names_an_unfinished_release_warns_that_all_replicas_get
     warned = shop.run(f"{ROLLBACK} --to 2").err
     assert "shop_web had not finished its release in version 2; all replicas get it" in warned
     assert shop.running_images("web") == ["app:2"] * 2
+
+
+@pytest.mark.parametrize("is_automatic", [False, True])
+def test_a_rollback_leaves_out_a_release_that_is_older_than_the_history(
+    shop, monkeypatch, is_automatic
+):
+    monkeypatch.setattr(deployments, "KEPT", 2)
+    deploy_both(shop, "app:1", "app:1", deploy=IN_STEPS)
+    deploy_both(shop, "app:2", "app:1", deploy=IN_STEPS)
+    for db in ("app:2", "app:3", "app:4"):
+        write_both(shop, "app:2", db, deploy=IN_STEPS)
+        shop.run("compose -p shop up --wait db")
+    assert shop.history()[-1]["Version"] > 2
+    if is_automatic:
+        write_both(shop, "app:3", "crashes:1", deploy=IN_STEPS)
+        warned = fail_atomically(shop).err
+    else:
+        deploy_both(shop, "app:3", "app:4", deploy=IN_STEPS)
+        warned = shop.run(ROLLBACK).err
+    assert "had not finished its release in version 5; the rollback leaves it out" in warned
+    assert shop.running_images("web") == ["app:1"] * 2
+
+
+def test_a_rollback_says_how_to_end_a_release_if_the_history_has_only_unfinished_ones(
+    shop, monkeypatch
+):
+    monkeypatch.setattr(deployments, "KEPT", 1)
+    deploy(shop, "app:1", deploy=IN_STEPS)
+    for image in ("app:2", "app:3", "app:4"):
+        release(shop, image)
+    assert "to end a release: swarmlet service rollback shop_web" in shop.run(ROLLBACK, 1).err
+    shop.run("service rollback shop_web")
+    assert shop.running_images("web") == ["app:1"] * 2
+
+
+def test_a_repeated_rollback_does_not_bring_back_half_of_an_abandoned_release(shop):
+    for web, db in [("app:1", "app:1"), ("app:2", "app:2"), ("app:2", "app:3")]:
+        deploy_both(shop, web, db, deploy=IN_STEPS)
+    assert "back at version 1" in shop.run(ROLLBACK).err
+    assert "as in version 1 already" in shop.run(ROLLBACK).err
+    assert shop.images() == {"web": "app:1", "db": "app:1"}
+
+
+def test_a_rollback_ends_the_release_that_an_automatic_one_has_left_in_its_step(shop):
+    deploy_both(shop, "app:1", "app:1", deploy=IN_STEPS)
+    deploy_both(shop, "app:2", "app:2", deploy=IN_STEPS)
+    shop.cluster.sleep(400)  # so the next deployment builds on this one
+    write_both(shop, "app:2", "crashes:1", deploy=IN_STEPS)
+    assert "shop_web stays in step 1 of 1" in fail_atomically(shop).err
+    assert "back at version 1" in shop.run(ROLLBACK).err
+    assert shop.images() == {"web": "app:1", "db": "app:1"}
 
 
 def test_a_rollback_returns_to_a_first_version_with_steps_that_was_replaced_at_once(shop):

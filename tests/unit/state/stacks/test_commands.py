@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 from swarmlet.model.deployment_states import DeploymentState as State
-from swarmlet.model.objects import THE_CLUSTER, UpdateStatus
+from swarmlet.model.objects import THE_CLUSTER, Release, UpdateStatus
 from swarmlet.model.specs import PortConfig, decode_spec
 from swarmlet.model.stacks import Deployment
 from swarmlet.model.update_states import UpdateState
@@ -199,6 +199,19 @@ def test_a_deployment_records_each_services_previous_spec_and_networks_for_a_rol
     assert deployments.earlier_networks(world.store) == {"id-net"}
     world.ok(*(DeleteService(id=name, author=ANN) for name in ("web", "new")))
     assert list(deployments.earlier_specs(world.store, "shop")) == []
+
+
+@pytest.mark.parametrize(("level", "images"), [(formats.V0_6, []), (formats.V0_7, ["app:1"])])
+def test_a_write_during_a_release_keeps_the_stable_spec_if_all_managers_can(world, level, images):
+    world.level = level
+    status = UpdateStatus(
+        state=UpdateState.UPDATING, started_at=world.now, release=Release(stable_version=1)
+    )
+    old = replace(member("web", "app:2"), previous_spec=member("web").spec, update_status=status)
+    world.ok(world.put(old), begin("first"))
+    write(world, member("web", "app:3"), "first")
+    kept = deployments.earlier_specs(world.store, "shop")
+    assert [spec.template.container.image for spec in kept] == [*images, "app:2"]
 
 
 # --- routes ---------------------------------------------------------------------------------------
