@@ -42,8 +42,7 @@ def warnings_of(view: StoreView, stack: str, target: int, steps: Sequence[Step])
                 yield from write_warnings(view, spec)
             elif _may_leave_data(view, spec):
                 yield f"{step.name} has no volume policy: it may start on a node without its data"
-    yield from _lasting_failures(view, stack, steps)
-    yield from _lasting_releases(view, stack, steps)
+    yield from _lasting_states(view, stack, steps)
 
 
 def _undone_settings(view: StoreView, stack: str, target: Deployment) -> Iterator[str]:
@@ -91,12 +90,18 @@ def _about_failed_settings(view: StoreView, stack: str, target: int, step: Step)
         yield f"{step.name} gets settings that had crashed or failed before they were proven"
 
 
-def _lasting_failures(view: StoreView, stack: str, steps: Sequence[Step]) -> Iterator[str]:
-    """Name the failed services that a rollback neither changes nor waits for."""
+def _lasting_states(view: StoreView, stack: str, steps: Sequence[Step]) -> Iterator[str]:
+    """Name the services that a rollback leaves alone, although they fail or run two versions."""
     reached = {step.name for step in steps}
     for service in sorted(stack_services(view, stack), key=lambda each: each.spec.name):
         name = service.spec.name
-        if name in reached or not is_known_to_fail(view, service):
+        if name in reached:
+            continue
+        if is_known_to_fail(view, service):
+            state = "has failed"
+        elif service.release is not None:
+            state = f"stays in {step_name(service)} of its release"
+        else:
             continue
         advice = f"swarmlet service why {name}"
         own = view.deployments.of_service(service)
@@ -104,19 +109,7 @@ def _lasting_failures(view: StoreView, stack: str, steps: Sequence[Step]) -> Ite
             if earlier := standing_of(view, stack).proven_before(own.number):
                 command = advised_command(view, stack, f"rollback --to {earlier}")
                 advice = f"to undo its version {own.number} too: {command}"
-        yield f"{name} has failed, and this rollback does not change it; {advice}"
-
-
-def _lasting_releases(view: StoreView, stack: str, steps: Sequence[Step]) -> Iterator[str]:
-    """Name the services that stay in a canary step, and so go on running two versions."""
-    reached = {step.name for step in steps}
-    for service in sorted(stack_services(view, stack), key=lambda each: each.spec.name):
-        name = service.spec.name
-        if name not in reached and service.release is not None:
-            yield (
-                f"{name} stays in {step_name(service)} of its release, which this rollback does "
-                f"not undo; swarmlet service why {name}"
-            )
+        yield f"{name} {state}, and this rollback does not change it; {advice}"
 
 
 def _may_leave_data(view: StoreView, spec: ServiceSpec) -> bool:

@@ -169,11 +169,12 @@ def _proven(standing: StackStanding, history: History, version: Deployment) -> S
     last = standing.last_proven
     if number <= last or number in standing.mixed or version.state is DeploymentState.FAILED:
         return standing
-    # The cluster's rollback is judged only by what it undoes. It succeeds although the version that
-    # it returns to has failed, or still waits in a canary step.
-    if version.returns_to is not None and version.author == THE_CLUSTER:
-        if not (standing.is_proven(version.returns_to) and changed_programs(version)):
-            return standing
+    # The cluster's rollback is judged only by what it undoes. It succeeds although an earlier
+    # version that has failed still runs.
+    is_automatic = version.is_rollback and version.author == THE_CLUSTER
+    failed = {each.number for each in history if each.state is DeploymentState.FAILED}
+    if is_automatic and (version.returns_to in failed or not changed_programs(version)):
+        return standing
     if version.returns_to == 0:
         return standing  # it has removed the stack's services
     since = (each for each in history if last < each.number <= number)

@@ -264,14 +264,38 @@ def test_a_repeated_rollback_does_not_bring_back_half_of_an_abandoned_release(sh
     assert shop.images() == {"web": "app:1", "db": "app:1"}
 
 
-def test_a_rollback_ends_the_release_that_an_automatic_one_has_left_in_its_step(shop):
+def fail_beside_a_canary(shop):
+    """Let the cluster roll back to version 2, whose release waits. Returns the warnings."""
     deploy_both(shop, "app:1", "app:1", deploy=IN_STEPS)
     deploy_both(shop, "app:2", "app:2", deploy=IN_STEPS)
     shop.cluster.sleep(400)  # so the next deployment builds on this one
     write_both(shop, "app:2", "crashes:1", deploy=IN_STEPS)
-    assert "shop_web stays in step 1 of 1" in fail_atomically(shop).err
-    assert "back at version 1" in shop.run(ROLLBACK).err
+    return fail_atomically(shop).err
+
+
+def test_a_rollback_that_leaves_a_canary_in_its_step_names_the_version_from_before_it(shop):
+    for warned in (fail_beside_a_canary(shop), shop.run(ROLLBACK).err):
+        assert "shop_web stays in step 1 of 1" in warned
+        assert f"to undo its version 2 too: swarmlet {ROLLBACK} --to 1" in warned
+    shop.run(f"{ROLLBACK} --to 1")
     assert shop.images() == {"web": "app:1", "db": "app:1"}
+
+
+def test_a_rollback_keeps_a_release_that_was_promoted_after_an_automatic_rollback(shop):
+    fail_beside_a_canary(shop)
+    shop.run("service promote shop_web")
+    deploy_both(shop, "app:2", "app:3", deploy=IN_STEPS)
+    assert "back at version 4" in shop.run(ROLLBACK).err
+    assert shop.images() == {"web": "app:2", "db": "app:2"}
+
+
+def test_an_automatic_rollback_proves_a_version_that_was_replaced_before_its_verdict(shop):
+    for image in ("app:1", "app:2"):
+        shop.deploy({"services": {"web": {"image": image}}}, "--detach")
+    shop.deploy({"services": {"web": {"image": "crashes:1"}}}, "--atomic", status=9)
+    shop.deploy({"services": {"web": {"image": "app:3"}}})
+    assert "back at version 4" in shop.run("stack rollback shop").err
+    assert shop.images() == {"web": "app:1"}
 
 
 def test_a_rollback_returns_to_a_first_version_with_steps_that_was_replaced_at_once(shop):
