@@ -68,7 +68,7 @@ class StackStanding(_Record, frozen=True, kw_only=True):
         return self.proven[-1].last if self.proven else 0
 
     def is_proven(self, number: int) -> bool:
-        """Whether this version is the first or the last proof of some settings."""
+        """Whether this version is recorded as one in which the whole stack has worked."""
         return any(number in {each.first, each.last} for each in self.proven)
 
     def proven_before(self, number: int) -> int:

@@ -40,7 +40,7 @@ class ServiceChange(msgspec.Struct, frozen=True, kw_only=True, gc=False, omit_de
     stable_auth: str = ""
 
     def edited(self, edit: Callable[[ServiceSpec], ServiceSpec]) -> "ServiceChange":
-        """A copy in which each spec has been edited."""
+        """A copy with ``edit`` applied to each of its specs: before, after and stable."""
         return replace(
             self,
             before=edit_encoded(edit, self.before),

@@ -47,7 +47,7 @@ def default_target(view: StoreView, stack: str, *, with_data: bool = False) -> i
 
 
 def _candidates(history: Sequence[Deployment], standing: StackStanding) -> list[int | None]:
-    """The versions that a rollback may mean, the best first. 0 and None stand for no version."""
+    """The possible targets of a rollback without ``--to``, the best first. Skip 0 and None."""
     last = history[-1]
     repeated = _target_of_repetition(history)
     proven = standing.last_proven

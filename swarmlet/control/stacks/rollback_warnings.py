@@ -63,9 +63,9 @@ def _undone_settings(view: StoreView, stack: str, target: Deployment) -> Iterato
 
 
 def _has_returned(view: StoreView, stack: str, target: int) -> bool:
-    """Whether the cluster has just rolled back to ``target``.
+    """Whether the stack's newest version is an automatic rollback to version ``target``.
 
-    The command of an atomic deployment prints these warnings then, so they must fit that too.
+    A failed atomic deployment prints its warnings after that rollback, so they speak of the past.
     """
     last = view.deployments[stack][-1]
     return last.author == THE_CLUSTER and last.returns_to == target

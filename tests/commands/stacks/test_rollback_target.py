@@ -256,7 +256,7 @@ def test_a_rollback_says_how_to_end_a_release_if_the_history_has_only_unfinished
     assert shop.running_images("web") == ["app:1"] * 2
 
 
-def test_a_repeated_rollback_does_not_bring_back_half_of_an_abandoned_release(shop):
+def test_a_second_rollback_does_not_bring_back_the_database_of_an_abandoned_canary(shop):
     for web, db in [("app:1", "app:1"), ("app:2", "app:2"), ("app:2", "app:3")]:
         deploy_both(shop, web, db, deploy=IN_STEPS)
     assert "back at version 1" in shop.run(ROLLBACK).err
@@ -289,7 +289,7 @@ def test_a_rollback_keeps_a_release_that_was_promoted_after_an_automatic_rollbac
     assert shop.images() == {"web": "app:2", "db": "app:2"}
 
 
-def test_an_automatic_rollback_proves_a_version_that_was_replaced_before_its_verdict(shop):
+def test_a_rollback_can_return_to_what_an_automatic_rollback_has_restored(shop):
     for image in ("app:1", "app:2"):
         shop.deploy({"services": {"web": {"image": image}}}, "--detach")
     shop.deploy({"services": {"web": {"image": "crashes:1"}}}, "--atomic", status=9)
@@ -298,7 +298,7 @@ def test_an_automatic_rollback_proves_a_version_that_was_replaced_before_its_ver
     assert shop.images() == {"web": "app:1"}
 
 
-def test_a_rollback_returns_to_a_first_version_with_steps_that_was_replaced_at_once(shop):
+def test_canary_settings_do_not_prevent_a_rollback_to_a_superseded_first_version(shop):
     shop.deploy({"services": {"web": {"image": "app:1", "deploy": IN_STEPS}}}, "--detach")
     shop.deploy({"services": {"web": {"image": "crashes:1"}}}, status=9)
     assert shop.history()[-1]["State"] == "superseded"
