@@ -45,7 +45,8 @@ class User:
         self.shop.cluster.sleep(self.random.choice([40, 320]))
 
     def roll_back(self):
-        assert "did not end within" not in self._compose("rollback", "--timeout=3m").err
+        result = self._compose("rollback", "--timeout=3m")
+        assert result.status == 0, result.err
 
     def _compose(self, *words):
         return self.shop.cluster.run("compose", "-p", "shop", *words)
