@@ -24,7 +24,8 @@ class User:
         }
         services = {name: each | {"restart": "always"} for name, each in services.items()}
         self.shop.write({"services": services, "x-swarmlet": {"atomic": atomic}})
-        self._compose("up", self.random.choice(["--wait", "-d"]), *only)
+        flag = self.random.choice(["--wait", "-d"])
+        self.shop.cluster.run("compose", "-p", "shop", "up", flag, *only)  # some fail on purpose
 
     def release(self):
         self.web = self.unused_images.pop()
@@ -45,11 +46,7 @@ class User:
         self.shop.cluster.sleep(self.random.choice([40, 320]))
 
     def roll_back(self):
-        result = self._compose("rollback", "--timeout=3m")
-        assert result.status == 0, result.err
-
-    def _compose(self, *words):
-        return self.shop.cluster.run("compose", "-p", "shop", *words)
+        self.shop.run("compose -p shop rollback --timeout=3m")
 
 
 @pytest.mark.parametrize("seed", range(4))
