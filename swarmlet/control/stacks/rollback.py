@@ -137,7 +137,7 @@ def plan(
 def _returning_step(
     view: StoreView, stack: str, name: str, writes: _Writes, target: int, *, automatic: bool
 ) -> Step:
-    """The step that takes one service back to version ``target``, past specs that never worked."""
+    """The step that returns one service to version ``target``; see :func:`plan` for its rules."""
     first = sum(deployment.number <= target for deployment, _ in writes)
     was_in_release = bool(writes[first][1].stable)
     passes_over = 0

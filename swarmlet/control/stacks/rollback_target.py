@@ -47,7 +47,10 @@ def default_target(view: StoreView, stack: str, *, with_data: bool = False) -> i
 
 
 def _candidates(history: Sequence[Deployment], standing: StackStanding) -> list[int | None]:
-    """The possible targets of a rollback without ``--to``, the best first. Skip 0 and None."""
+    """The versions that a rollback without ``--to`` may return to, the best first.
+
+    An entry is 0 or None if the history has no version of that kind.
+    """
     last = history[-1]
     repeated = _target_of_repetition(history)
     proven = standing.last_proven
